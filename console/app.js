@@ -159,8 +159,9 @@ function search() {
 let until = 0;
 document.addEventListener('keydown', (event) => {
   const { key, target, ctrlKey, altKey, metaKey } = event;
-  if (ctrlKey || altKey || metaKey || kept('shortcuts') === 'off' || target.closest('input, textarea, select')
-    || document.querySelector('dialog')) return;
+  // A closed dialog stays in the page until the next frame, and may keep the focus as long.
+  const isBusy = document.querySelector('dialog[open]') || target.matches(':is(input, textarea, select):not(dialog *)');
+  if (ctrlKey || altKey || metaKey || kept('shortcuts') === 'off' || isBusy) return;
   const place = event.timeStamp < until && Object.keys(PLACES).find((name) => PLACES[name] === key);
   until = key === 'g' ? event.timeStamp + 2_000 : 0;
   const act = place ? () => location.assign(link(place)) : { '/': search, '?': help }[key] ?? now.keys[key]?.[1];

@@ -154,7 +154,7 @@ export const table = (label, columns, rows) => h('table', { role: 'table', 'aria
 export function copy(text) {
   const focused = document.activeElement;
   const area = h('textarea.away', { value: text });
-  (focused.closest('dialog') ?? document.body).append(area);
+  (focused.closest('dialog[open]') ?? document.body).append(area);
   area.select();
   const isDone = document.execCommand('copy');
   area.remove();
@@ -170,7 +170,7 @@ export const code = (text) => h('div.code', h('pre', { tabindex: 0 }, text),
 export function toast(words, kind = 'quiet') {
   const node = h('p', badge(kind, words));
   // An open dialog covers all but what is in it.
-  [...document.querySelectorAll('.toasts')].at(-1).append(node);
+  [...document.querySelectorAll('.toasts:not(dialog:not([open]) *)')].at(-1).append(node);
   setTimeout(() => node.remove(), kind === 'bad' ? 15_000 : 5_000);
 }
 

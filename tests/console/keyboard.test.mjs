@@ -113,6 +113,19 @@ test('shortcuts lead to every screen, are told, and can be switched off', () => 
   assert.match(page.url(), /#\/load$/);
 }));
 
+test('a shortcut counts as soon as a dialog is closed', () => visit(cluster, '', async (page) => {
+  await sees(page, 'The cluster is healthy');
+  await page.keyboard.type('?');
+  await tabTo(page, 'Use shortcuts');
+  // In one task, so that no frame comes between.
+  await page.evaluate(() => {
+    const target = document.activeElement;
+    document.querySelector('dialog').close();
+    for (const key of 'gk') target.dispatchEvent(new KeyboardEvent('keydown', { key, bubbles: true }));
+  });
+  await arrives(page, 'Key prefix');
+}));
+
 test('the content is one step away', () => visit(cluster, '#/keys', async (page) => {
   await sees(page, 'config/');
   await page.keyboard.press('Tab');

@@ -168,14 +168,14 @@ test('a key of any bytes is found in the tree, and shown as no other', async () 
     for (const [row, value] of [['\\xff\\x00bytes', 'bytes'], ['a%b ?#&=+', 'a%b ?#&=+'], ['x\\u{202e}exe.txt', 'x'], ['per%2Fcent', 'per%2Fcent']]) {
       await page.locator(`[role=treeitem][title=${JSON.stringify(row)}]`).click();
       await sees(page, `value of ${value}`);
-      await until('the tree marks the key', async () => (await page.$eval('[aria-selected=true]', ({ title }) => title)) === row);
+      await until('the tree marks the key', async () => (await page.evaluate(() => document.querySelector('[aria-selected=true]')?.title)) === row);
     }
     for (const [folder, value] of [['a/', 'value of a//b'], ['ключ/', 'value of ключ/値'], ['tail/', 'value of tail/']]) {
       await go(page, '#/keys/odd/');
       await page.locator(`[role=treeitem][title=${JSON.stringify(folder)}]`).click();
       await until(`${folder} leads to its key`, async () => {
-        const below = await page.$$eval('[role=treeitem][aria-level="2"], [role=treeitem][aria-level="3"]', (rows) => rows.at(-1)?.id);
-        if (below) await page.click(`#${below}`);
+        // One step in the page: the row that says "reading" may be gone between a look and a click.
+        await page.evaluate(() => [...document.querySelectorAll('[aria-level="2"], [aria-level="3"]')].at(-1)?.click());
         return (await textOf(page)).includes(value);
       });
     }
