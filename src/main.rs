@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{self, ExitCode};
+use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
-use futures_util::FutureExt as _;
 use kvorum::config::{Config, ConfigError, ServeArgs};
 use kvorum::etcd_options::{self, Launch, Told};
 use kvorum::node::StartError;
 use kvorum::offline::{self, RecoverArgs, RestoreArgs};
-use kvorum::store::{exit_at_once, exit_by, exit_on_failure};
+use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
 use kvorum::{Node, start_node, telemetry};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -167,7 +167,7 @@ fn run(config: &Config) -> ExitCode {
             Ok(Ok(node)) => wait_and_stop(node, config, signals).await,
             Ok(Err(error @ StartError::Rebuilds(_))) => {
                 tracing::warn!("{error}");
-                start_again()
+                start_again(config, signals).await
             }
             Ok(Err(error)) => {
                 tracing::error!("{error}");
@@ -195,6 +195,16 @@ impl StopSignals {
             _ = self.terminate.recv() => SignalKind::terminate(),
             _ = self.interrupt.recv() => SignalKind::interrupt(),
         }
+    }
+
+    /// Lets them end the process by themselves from now on, and names one that has come before.
+    async fn end(mut self) -> Option<SignalKind> {
+        /// The time for a handler that has begun to run on another thread.
+        const HANDLER: Duration = Duration::from_millis(50);
+        for signal in [SignalKind::terminate(), SignalKind::interrupt()] {
+            stop_catching(signal.as_raw_value());
+        }
+        tokio::time::timeout(HANDLER, self.received()).await.ok()
     }
 }
 
@@ -236,7 +246,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         tracing::error!("{reason}");
         // Nothing can be stopped in order any more.
         if node.service().starts_again_after_failure() {
-            start_again();
+            start_again(config, signals).await;
         }
         exit_at_once(FAILED);
     }
@@ -249,9 +259,8 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         supervisor::tell(News::Stopping);
     }
     let stopped = supervisor::attend(tokio::time::timeout(config.shutdown_timeout, node.stop())).await;
-    // An operator who asks for the end meanwhile gets it.
-    if matches!(end, End::Rebuilds) && signals.received().now_or_never().is_none() {
-        start_again();
+    if matches!(end, End::Rebuilds) {
+        start_again(config, signals).await;
     }
     match stopped {
         Ok(Ok(())) => tracing::info!("stopped"),
@@ -273,8 +282,13 @@ fn exit_when_told(config: &Config, signal: SignalKind) -> ! {
 
 /// Begins anew with the program, arguments and environment of this process, in its place: whoever started it
 /// still has the same one. Files and sockets close on the way, and with them the locks of the data folder.
-fn start_again() -> ! {
+///
+/// An operator who has asked for the end meanwhile gets it. The new program would know nothing of that.
+async fn start_again(config: &Config, signals: StopSignals) -> ! {
     tracing::info!("starting again");
+    if let Some(signal) = signals.end().await {
+        exit_when_told(config, signal);
+    }
     let mut arguments = std::env::args_os();
     let name = arguments.next();
     let error = match std::env::current_exe() {

@@ -71,14 +71,19 @@ pub fn exit_at_once(code: u8) -> ! {
 
 /// Ends the process by `signal`, as one that never caught it: who started it may look for that. The first
 /// process of a container is ended by none, and ends with 0.
-#[expect(unsafe_code, reason = "no safe call gives a signal its own effect back")]
+#[expect(unsafe_code, reason = "no safe call sends any signal to the own thread")]
 pub fn exit_by(signal: i32) -> ! {
-    // SAFETY: the handler that is replaced only notes that the signal came, and nobody waits for it any more.
-    unsafe {
-        libc::signal(signal, libc::SIG_DFL);
-        libc::raise(signal);
-    }
+    stop_catching(signal);
+    // SAFETY: `raise` has no preconditions.
+    unsafe { libc::raise(signal) };
     exit_at_once(0)
+}
+
+/// Gives `signal` its own effect back.
+#[expect(unsafe_code, reason = "no safe call does")]
+pub fn stop_catching(signal: i32) {
+    // SAFETY: the handler that is replaced only notes that the signal came.
+    unsafe { libc::signal(signal, libc::SIG_DFL) };
 }
 
 /// Sizes of the log store.

@@ -45,7 +45,7 @@ pub use apply::{KEYS_IN_PART, MAX_ANSWER_BYTES, MAX_LEASES_ENDED};
 pub use lease_table::LeaseTable;
 pub use log_metrics::LogMetrics;
 pub use log_store::{
-    FatalHook, LogOptions, LogReader, RocksLogStore, exit_at_once, exit_by, exit_on_failure,
+    FatalHook, LogOptions, LogReader, RocksLogStore, exit_at_once, exit_by, exit_on_failure, stop_catching,
 };
 pub use recent::{RecentEvents, Since};
 pub use space::{Allowance, Level, Space};
