@@ -74,6 +74,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     }
     let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
     let links = Links::load(config, &data, connections.most())?;
+    let runtime = threads("kvorum-raft", config.raft_workers)?;
+    runtime.block_on(rebuild::begin(config, &data, &links))?;
     let listeners = Listeners::bind(config)?;
     let addrs = Addrs {
         advertise: advertised(&config.advertise_addr, listeners.peer_addr()?),
@@ -81,10 +83,8 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         grpc: listeners.grpc_addr()?,
     };
 
-    let runtime = threads("kvorum-raft", config.raft_workers)?;
     let inside = runtime.enter();
 
-    runtime.block_on(rebuild::begin(config, &data, links.carrier()))?;
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));

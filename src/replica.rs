@@ -185,6 +185,7 @@ pub async fn start_replica(
     let transport = Transport::over(carrier, Arc::clone(&data), secret.as_deref(), encoding)
         .map_err(StartError::Config)?;
     transport.show_key_of(store.clone());
+    transport.advertise(&addrs.advertise);
     let pace =
         Pace { bytes_per_second: config.snapshot_rate_bytes_per_second.map_or(0, std::num::NonZero::get) };
     let network = Network::new(transport.clone(), pace);

@@ -65,6 +65,7 @@ mod server;
 mod status;
 mod traffic;
 mod txn;
+mod waiting;
 mod watch;
 
 #[cfg(test)]
@@ -72,3 +73,4 @@ mod tests;
 
 pub use server::{HttpOptions, HttpServer, bind, start, start_peer};
 pub use traffic::HttpTraffic;
+pub use waiting::answer_while_waiting;

@@ -4,12 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_all;
+
 use super::StartError;
+use super::listeners::Listeners;
+use super::tls::Links;
 use crate::config::{Config, Secret};
 use crate::error::StorageError;
+use crate::network::answer_while_waiting;
+use crate::openraft_network::Transport;
 use crate::openraft_network::wire::Encoding;
-use crate::openraft_network::{Carrier, Transport};
-use crate::service::{others_suffice, start_again_over};
+use crate::service::{Waiting, start_again_over};
 use crate::store::Space;
 use crate::store::data_dir::DataDir;
 use crate::store::rebuilding::{self, Rebuilding, Scope};
@@ -21,8 +26,8 @@ const NOTICE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_sec
 
 /// Mends the folder `data` if that is due, before anything in it is opened. If only its state is damaged, that is
 /// made anew, or else the node starts without serving anybody until it was sent one. If its log is, everything
-/// goes, and only if the other members, called by `carrier`, suffice without the node.
-pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, carrier: Carrier) -> Result<(), StartError> {
+/// goes, and only once the other members suffice without the node.
+pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, links: &Links) -> Result<(), StartError> {
     let note = Rebuilding::last(data).filter(|last| last.is_due(data));
     let Some(note) = note.filter(|_| config.compare_interval.is_some()) else { return Ok(()) };
     let space = Space::open(data.root(), config.disk_reserve_bytes)?;
@@ -39,17 +44,40 @@ pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, carrier: Carrier
             Err(damage) if damage.is_damage() => damage,
             Err(error) => return Err(error.into()),
         };
-        let secret = config.cluster_secret.as_ref().map(Secret::expose);
-        let transport = Transport::over(carrier, Arc::clone(data), secret, Encoding::Binary);
-        let transport = transport.map_err(StartError::Config)?;
-        let (notice, longest) = NOTICE;
-        let pause = (notice + 2 * config.election_timeout_max).min(longest);
-        if let Err(obstacle) = others_suffice(data, &transport, secret, pause).await {
+        if let Err(obstacle) = await_others(config, data, links).await? {
             tracing::error!("this node's log is damaged, and stays as it is: {obstacle}");
             return Err(damage.into());
         }
     }
     Ok(rebuilding::begin(data, &space, note, Scope::Everything)?)
+}
+
+/// Waits until the other members suffice without the node, and tells all who call why. Answers what to do if there
+/// is nobody to wait for.
+async fn await_others(
+    config: &Config,
+    data: &Arc<DataDir>,
+    links: &Links,
+) -> Result<Result<(), String>, StartError> {
+    let secret = config.cluster_secret.as_ref().map(Secret::expose);
+    let transport = Transport::over(links.carrier(), Arc::clone(data), secret, Encoding::Binary);
+    let waiting = Arc::new(Waiting::new(Arc::clone(data), transport.map_err(StartError::Config)?, secret));
+    // Clients of etcd find nobody, and so go on elsewhere at once.
+    let Listeners { http, peers, grpc } = Listeners::bind(config)?;
+    drop(grpc);
+    let http = http.map(|listener| (listener, links.http(peers.is_empty())));
+    let doors = peers.into_iter().map(|listener| (listener, links.peer())).chain(http);
+    let answering = doors
+        .map(|(listener, acceptor)| Box::pin(answer_while_waiting(listener, acceptor, Arc::clone(&waiting))));
+    let (notice, longest) = NOTICE;
+    let pause = (notice + 2 * config.election_timeout_max).min(longest);
+    let renewing = tokio::spawn(links.keep_up_to_date());
+    let outcome = tokio::select! {
+        outcome = waiting.until_others_suffice(pause) => Ok(outcome),
+        (Err(error), ..) = select_all(answering) => Err(error.into()),
+    };
+    renewing.abort();
+    outcome
 }
 
 /// The snapshot from which the log leads to the state, or the damage of the log.

@@ -22,7 +22,9 @@ pub use super::carrier::AnswerBody;
 use super::carrier::Carrier;
 use super::inbound::Refusal;
 use super::traffic::{Exchange, PeerFigures, Traffic};
-use super::wire::{BINARY, Encoding, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES};
+use super::wire::{
+    BINARY, Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES,
+};
 use crate::NodeId;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
@@ -144,6 +146,8 @@ struct Inner {
     departed: Mutex<BTreeMap<NodeId, String>>,
     /// Has the members' key, without a secret of the operator's.
     store: OnceLock<StateMachineStore>,
+    /// The address at which peers reach this node.
+    addr: OnceLock<HeaderValue>,
     /// The key that a member showed before this node knew of it.
     heard: Mutex<Option<HeaderValue>>,
 }
@@ -183,6 +187,7 @@ impl Transport {
                 stranger: Notify::new(),
                 departed: Mutex::default(),
                 store: OnceLock::new(),
+                addr: OnceLock::new(),
                 heard: Mutex::default(),
             }),
         })
@@ -192,6 +197,15 @@ impl Transport {
     pub fn show_key_of(&self, store: StateMachineStore) {
         // Once, when the node starts.
         let _ = self.inner.store.set(store);
+    }
+
+    /// Tells followers that peers reach this node at `addr`. One whose log is damaged may know no other way to
+    /// the cluster.
+    pub fn advertise(&self, addr: &str) {
+        if let Ok(addr) = HeaderValue::from_str(addr) {
+            // Once, when the node starts.
+            let _ = self.inner.addr.set(addr);
+        }
     }
 
     /// Takes note of a key that a member showed, which this node may not have applied yet: the
@@ -289,6 +303,9 @@ impl Transport {
         }
         if let Some(belonging) = inner.data.belonging() {
             request = request.header(HEADER_CLUSTER, belonging.cluster_id.to_string());
+        }
+        if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
+            request = request.header(HEADER_ADDR, own);
         }
         // The node that is greeted is not known yet, and must not be told the secret.
         if path != GREETING

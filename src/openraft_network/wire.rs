@@ -51,6 +51,8 @@ pub const HEADER_CLUSTER: &str = "x-kvorum-cluster";
 pub const HEADER_FROM: &str = "x-kvorum-from";
 /// Header: the node id that the message is meant for.
 pub const HEADER_TO: &str = "x-kvorum-to";
+/// Header of appends: the address at which peers reach the sender.
+pub const HEADER_ADDR: &str = "x-kvorum-addr";
 
 /// How messages to peers are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

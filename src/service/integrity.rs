@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use self::comparison::Comparison;
 use self::judgement::Verdict;
-pub use self::others::others_suffice;
+pub use self::others::{Call, Waiting};
 pub use self::withdrawal::start_again_over;
 use super::handle::{Inner, Service};
 use super::moments::unix_ms;

@@ -82,6 +82,9 @@ pub struct Introduction {
     /// node once confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holding: Option<Holding>,
+    /// True if it does not vote, for it may lack what it once confirmed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub abstains: bool,
     /// The members as it knows them; absent without a cluster, and from an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
@@ -194,6 +197,7 @@ impl Service {
             run: self.inner.suffrage.run().to_owned(),
             seeks_vote: self.inner.candidacy.seeks(),
             holding: self.holding(),
+            abstains: belonging.is_none() || self.inner.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
             roster: belonging
                 .filter(|_| secret.is_some() || !self.inner.store.rules().is_enabled())
@@ -412,6 +416,7 @@ mod tests {
             run: "a".to_owned(),
             seeks_vote: false,
             holding: None,
+            abstains: false,
             roster: None,
             plan: None,
             is_missed: false,

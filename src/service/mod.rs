@@ -94,7 +94,7 @@ pub use founding::Gathering;
 pub use handle::{Service, ServiceOptions};
 pub use heat::{LoadByPrefix, PrefixLoad};
 pub use history::{KeyHistory, NotedMoment};
-pub use integrity::{others_suffice, start_again_over};
+pub use integrity::{Call, Waiting, start_again_over};
 pub use lease::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
 pub use member_list::ClusterMember;
 pub use readiness::Contact;

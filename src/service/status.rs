@@ -15,6 +15,7 @@ use crate::command::Alarm;
 use crate::error::Error;
 use crate::metrics::resident_bytes;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
+use crate::openraft_network::inbound::Refusal;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;
 pub(super) use crate::store::apply::with_rules;
@@ -389,7 +390,10 @@ impl Service {
             .transport
             .call_as(Purpose::Forward, id, addr, "/peer-status", JSON, body, STATUS_TIMEOUT)
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| match error.code() {
+                Some(Refusal::DAMAGED_LOG) => error.reason(),
+                Some(_) | None => error.to_string(),
+            })?;
         let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         let (addr, http_addr) = (status.client_addr(), status.client_http_addr());
         self.inner.client_addrs.remember(status.node_id, addr, http_addr);

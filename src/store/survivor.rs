@@ -15,6 +15,7 @@ use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use tokio::sync::watch;
 
 use super::applied::Applied;
+use super::apply::stored_rules;
 use super::data_dir::DataDir;
 use super::generation;
 use super::log_codec::Payload;
@@ -195,6 +196,13 @@ impl Survivor {
 pub(super) fn read_state(place: &Path) -> Result<u64, StorageError> {
     let covered = SnapshotDir::kept(place.to_owned()).read_all()?;
     Ok(covered.last_log_id.map_or(0, |last| last.index + 1))
+}
+
+/// True if the state in `data` can be read far enough to tell that callers need not say who they are.
+pub fn lets_anybody_in(data: &DataDir) -> bool {
+    let Ok(Some(number)) = generation::current(&data.state()) else { return false };
+    let store = Store::open_read_only(&generation::folder(&data.state(), number), &LOOK);
+    store.and_then(|store| stored_rules(&store)).is_ok_and(|rules| !rules.is_enabled())
 }
 
 /// Reads all of the log in `data`, and answers what it has.

@@ -1,8 +1,9 @@
 //! Nodes whose data is damaged: they find it themselves and give up nothing that is sound, while the cluster
 //! goes on.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,9 +13,10 @@ use kvorum::mvcc::{EngineOptions, Store};
 use kvorum::service::Status;
 use serde_json::json;
 
+use crate::cli::Cli;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
-use crate::support::load::Load;
+use crate::support::load::{Acknowledged, Load};
 
 /// Nodes that look often.
 fn watchful() -> Builder {
@@ -67,11 +69,22 @@ fn state_of(data: &Path) -> PathBuf {
 async fn damage_for_good(cluster: &mut TestCluster, node: NodeId) {
     cluster.http.post(cluster.addr(node), "/v1/snapshot", &json!({})).await.ok();
     assert_eq!(cluster.node(node).terminate().await.0, Some(0));
-    let data = cluster.nodes[&node].data_dir();
-    let snapshot = fs::read_dir(data.join("snapshots")).unwrap().next().unwrap().unwrap().path();
-    let shared = files(&state_of(&data), ".sst");
-    let shared = shared.into_iter().filter(|path| snapshot.join(path.file_name().unwrap()).exists());
-    flip_in(&shared.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap());
+    flip_in(&shared_table(&cluster.nodes[&node].data_dir()));
+}
+
+/// The largest table that the state in `data` shares with a snapshot.
+fn shared_table(data: &Path) -> PathBuf {
+    let tables = files(&state_of(data), ".sst").into_iter();
+    let shared = tables.filter_map(|path| Some((fs::metadata(&path).ok()?, path)));
+    shared.filter(|(about, _)| about.nlink() > 1).max_by_key(|(about, _)| about.len()).unwrap().1
+}
+
+/// Writes so many keys through these nodes, and gives them.
+async fn write_through(cluster: &TestCluster, nodes: &[NodeId], keys: u64) -> BTreeMap<String, Acknowledged> {
+    let addrs: Vec<_> = nodes.iter().map(|id| cluster.addr(*id).to_owned()).collect();
+    let load = Load::start(&addrs, 2);
+    load.progress(keys).await;
+    load.stop().await
 }
 
 /// The files in a folder whose names hold `part`.
@@ -87,10 +100,30 @@ fn flip(folder: &Path, part: &str) {
 }
 
 fn flip_in(path: &Path) {
+    flip_at(path, 100);
+}
+
+fn flip_at(path: &Path, at: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, 100).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], 100).unwrap();
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+/// Damages the write-ahead log of a node that does not run, after so many tenths of it.
+fn damage_log(cluster: &TestCluster, node: NodeId, tenths: u64) {
+    let logs = files(&cluster.nodes[&node].data_dir().join("log"), ".log");
+    let log = logs.into_iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    flip_at(&log, (fs::metadata(&log).unwrap().len() - 1) * tenths / 10);
+}
+
+/// Waits until `kvorum status` says something.
+async fn until_status_says(cluster: &TestCluster, words: &str) {
+    eventually("the status says so", async || {
+        let told = String::from_utf8(Cli::of(cluster).output(&["status"], b"").await.stdout).unwrap();
+        if told.contains(words) { Ok(()) } else { Err(told) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,4 +242,42 @@ async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() 
         if told.contains("no other voter has all of it") { Ok(()) } else { Err(told) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_last_batch_is_damaged_says_so_and_waits_until_the_others_have_everything() {
+    let mut cluster = watchful().form(3).await;
+    cluster.node(3).kill();
+    let acknowledged = write_through(&cluster, &[1, 2], 50).await;
+    cluster.node(2).kill();
+    damage_log(&cluster, 2, 10);
+    cluster.node(2).start().await;
+    until_status_says(&cluster, "for its log is damaged; voters [3] do not answer; start them").await;
+    cluster.put(2, "k", "v").await.error(503, "unavailable");
+    cluster.node(3).start().await;
+    until_mended(&cluster, 2).await;
+    cluster.assert_has_all(&acknowledged).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_a_damaged_log_finds_its_cluster_though_all_that_it_knew_were_replaced() {
+    let mut cluster = watchful().secret("correct-horse").form(3).await;
+    let load = Load::start_with(&cluster.http, &cluster.addrs(), 0..2);
+    load.progress(50).await;
+    let acknowledged = load.stop().await;
+    cluster.node(3).kill();
+    damage_log(&cluster, 3, 5);
+    for id in [4, 5] {
+        cluster.add_node(id).await;
+        cluster.add_learner(1, id).await.ok();
+    }
+    cluster.change_membership(1, &[1, 3, 4, 5]).await.ok();
+    cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({ "to": 4 })).await.ok();
+    cluster.change_membership(4, &[3, 4, 5]).await.ok();
+    for id in [1, 2] {
+        cluster.node(id).kill();
+    }
+    cluster.node(3).start().await;
+    until_mended(&cluster, 3).await;
+    cluster.assert_has_all(&acknowledged).await;
 }

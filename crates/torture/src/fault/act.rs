@@ -361,6 +361,10 @@ impl Ongoing {
         }
         let status = match cluster.status(id).await {
             Ok(status) => status,
+            Err(error) if error.contains("for its log is damaged") => {
+                self.notes.push("it waits until the others can do without it".to_owned());
+                return Done::Yes;
+            }
             Err(error) if waited > START_LIMIT => {
                 let what = format!("with a damaged file, it neither serves nor ends: {error}");
                 cluster.add_problem(id, what);
