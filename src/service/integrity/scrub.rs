@@ -61,6 +61,10 @@ async fn read_all(
     let pace = if is_urgent { HURRY } else { PACE };
     let (mut read, begun) = (0, Instant::now());
     for part in [Part::State, Part::Log] {
+        // Nothing stands in the place of a state that could not be opened.
+        if matches!(part, Part::State) && service()?.inner.store.is_void() {
+            continue;
+        }
         let mut reading = part.begin(&service()?);
         let mut is_again = false;
         loop {
@@ -88,7 +92,7 @@ async fn read_all(
     let seconds = begun.elapsed().as_secs();
     if is_urgent {
         tracing::warn!(read, seconds, "a read has met damage, and another one of all files has not");
-    } else {
+    } else if !service()?.inner.store.is_void() {
         tracing::info!(
             read,
             seconds,
