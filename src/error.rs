@@ -95,16 +95,23 @@ const CORRUPTION: &str = "Corruption";
 /// descriptors, room or a disk that is mounted, or of what a newer release has written.
 const NO_DAMAGE: [&str; 5] = ["IO error", "nknown", "nsupported", "not supported", "newer"];
 
-/// Part of its message about a table whose end names a kind of checksum that no release has ever written.
-const NO_CHECKSUM: &str = "unsupported checksum type";
+/// Parts of its messages about heads and footers that name a form which no release has ever written. No checksum
+/// covers these fields.
+const NO_FORM: [&str; 2] = ["unsupported checksum type", "blob log header"];
+/// The words before the version of a table's format, and the highest one that a newer release may have written. They
+/// have come to 7 in a dozen years.
+const TABLE_FORMAT: (&str, u64) = ("unsupported format_version ", 14);
 
 /// Parts of its message if the file `CURRENT` names another one that was never there.
 const MISLED: [&str; 2] = ["/MANIFEST-", "No such file or directory"];
 
 /// Whether a message of RocksDB leaves no doubt that a file is damaged.
 fn tells_of_damage(message: &str) -> bool {
+    let (words, highest) = TABLE_FORMAT;
+    let format = message.split_once(words).and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
     MISLED.iter().all(|part| message.contains(part))
-        || message.contains(NO_CHECKSUM)
+        || NO_FORM.iter().any(|part| message.contains(part))
+        || format > Some(highest)
         || message.starts_with(CORRUPTION) && !NO_DAMAGE.iter().any(|part| message.contains(part))
 }
 
@@ -463,6 +470,8 @@ mod tests {
             StorageError::Database { action: "opening the database", reason: reason.to_owned() }.is_damage()
         };
         assert!(is_damage("Corruption: Corrupt or unsupported checksum type: 12 in /data/000018.sst"));
-        assert!(!is_damage("Corruption: Corrupt or unsupported format_version: 12 in /data/000018.sst"));
+        assert!(!is_damage(
+            "Corruption: Corrupt or unsupported format_version 8 for magic 7 in /data/000018.sst"
+        ));
     }
 }

@@ -455,6 +455,7 @@ impl DbView<'_> {
 /// The ones of `families` that the database in `dir` has. `RocksDB` would refuse others too,
 /// but not say what that means.
 fn known_families(dir: &Path, families: &[FamilySpec]) -> Result<Vec<FamilySpec>, StorageError> {
+    super::check_list(dir)?;
     let stored = DB::list_cf(&Options::default(), dir)
         .map_err(|error| database_error("listing the database's column families", &error))?;
     let is_known = |name: &str| name == DEFAULT_FAMILY || families.iter().any(|family| family.name == name);

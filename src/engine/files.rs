@@ -16,7 +16,7 @@ use std::io::{self, ErrorKind, Read as _};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use kvorum_manifest::{CURRENT, DataFile};
+use kvorum_manifest::{CURRENT, DataFile, Fault};
 use rocksdb::{BlockBasedOptions, DB, Options, ReadOptions};
 use rustix::fs::{Advice, fadvise};
 
@@ -157,13 +157,26 @@ fn open_anew(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Refuses the database in `dir`, if there is one, when its list of files is damaged. `RocksDB` must not be given such
+/// a list: it takes some for shorter ones, and never ends reading others (seen with 11.8).
+///
+/// # Errors
+/// As [`check_files`].
+pub fn check_list(dir: &Path) -> Result<(), StorageError> {
+    if dir.join(CURRENT).exists() { read_list(dir, kvorum_manifest::check_list) } else { Ok(()) }
+}
+
 /// The files that a start of the database in `dir` needs besides their list, which is checked by this.
 fn data_files(dir: &Path) -> Result<Vec<DataFile>, StorageError> {
+    read_list(dir, kvorum_manifest::data_files)
+}
+
+/// Has `read` look at name and content of the list of files in `dir`.
+fn read_list<T>(dir: &Path, read: fn(&str, &[u8]) -> Result<T, Fault>) -> Result<T, StorageError> {
     let mut name = list_name(dir)?;
     loop {
         if let Some(list) = read_if_there(&dir.join(&name))? {
-            return kvorum_manifest::data_files(&name, &list)
-                .map_err(|fault| StorageError::faulty(dir, &fault));
+            return read(&name, &list).map_err(|fault| StorageError::faulty(dir, &fault));
         }
         // An open database begins a new list now and then.
         let before = std::mem::replace(&mut name, list_name(dir)?);

@@ -47,3 +47,11 @@ impl Reading {
 pub fn check_old_files(_dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
+
+/// The same.
+///
+/// # Errors
+/// None.
+pub fn check_list(_dir: &Path) -> Result<(), StorageError> {
+    Ok(())
+}

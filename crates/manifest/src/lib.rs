@@ -82,6 +82,17 @@ pub fn list_name(current: &[u8]) -> Result<String, Fault> {
     name.map(str::to_owned)
 }
 
+/// Refuses the list called `name` if it has damage that no crash leaves.
+///
+/// # Errors
+/// [`Fault::Damaged`] then.
+pub fn check_list(name: &str, list: &[u8]) -> Result<(), Fault> {
+    match list::records(list, true) {
+        Err(list::Fault::Damaged(why)) => Err(Fault::damaged(name, why)),
+        Ok(_) | Err(list::Fault::Unknown(_)) => Ok(()),
+    }
+}
+
 /// The tables and files of values that a start needs, by the content of the list called `name`.
 ///
 /// # Errors

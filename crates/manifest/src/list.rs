@@ -32,7 +32,7 @@ pub(crate) enum Fault {
 pub(crate) fn read(list: &[u8]) -> Result<Vec<DataFile>, Fault> {
     let mut files = Files::default();
     let mut together = Vec::new();
-    for record in records(list)? {
+    for record in records(list, false)? {
         let edit = Edit::read(&record)?;
         // Some changes count once the last of them is there.
         let missing = edit.missing;
@@ -44,8 +44,9 @@ pub(crate) fn read(list: &[u8]) -> Result<Vec<DataFile>, Fault> {
     Ok(files.needed())
 }
 
-/// The whole records of a list. The last one may be torn: it did not count yet.
-fn records(list: &[u8]) -> Result<Vec<Vec<u8>>, Fault> {
+/// The whole records of a list. The last one may be torn: it did not count yet. Only `after_crash` a later
+/// part of it may be there without its head.
+pub(crate) fn records(list: &[u8], after_crash: bool) -> Result<Vec<Vec<u8>>, Fault> {
     let (mut records, mut record, mut is_within) = (Vec::new(), Vec::new(), false);
     for (number, block) in list.chunks(BLOCK).enumerate() {
         let mut rest = block;
@@ -56,7 +57,7 @@ fn records(list: &[u8]) -> Result<Vec<Vec<u8>>, Fault> {
             // Room for what was never written.
             if *header == [0; HEADER] {
                 let is_rest = list.get(at..).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
-                return if is_rest { Ok(records) } else { Err(damaged("there is a hole")) };
+                return if is_rest || after_crash { Ok(records) } else { Err(damaged("there is a hole")) };
             }
             let &[c0, c1, c2, c3, l0, l1, kind] = header;
             let stored = unmasked(u32::from_le_bytes([c0, c1, c2, c3]));

@@ -178,3 +178,49 @@ fn a_list_whose_last_change_was_torn_ends_before_it() {
         check(&copy).unwrap();
     }
 }
+
+#[test]
+fn a_flipped_bit_in_a_head_or_footer_is_taken_for_no_newer_format() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 0..20);
+    drop(open(dir.path()));
+    let read = || {
+        let small = EngineOptions::of(1 << 20, 1 << 18);
+        let db = Db::open_read_only(dir.path(), &[KEYS, VALUES], Journal::External, &small)?;
+        let families = ["keys", "values"].into_iter().filter(|family| db.has_family(family));
+        families.into_iter().try_for_each(|family| db.get(db.family(family), &[0; 4]).map(drop))
+    };
+    let mut unknown = BTreeSet::new();
+    // One of each kind.
+    let files = stored(dir.path());
+    let last = |end| files.iter().rfind(|path| path.extension().is_some_and(|it| it == end)).unwrap().clone();
+    for path in [last("sst"), last("blob"), dir.path().join(CURRENT)] {
+        let whole = fs::read(&path).unwrap();
+        // Heads and footers say how to read the rest, and not all of them have a checksum.
+        let is_near_an_end = |bit: &usize| bit / 8 < 32 || whole.len() - bit / 8 <= 56;
+        for bit in (0..whole.len() * 8).filter(is_near_an_end) {
+            let mut bytes = whole.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, bytes).unwrap();
+            unknown.extend(read().err().filter(|error| !error.is_damage()).map(|error| error.to_string()));
+        }
+        fs::write(&path, whole).unwrap();
+    }
+    assert!(unknown.is_empty(), "{unknown:#?}");
+}
+
+#[test]
+fn a_damaged_list_of_files_is_not_given_to_the_database_and_a_torn_one_is() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 0..20);
+    let list = dir.path().join(list_name(dir.path()).unwrap());
+    let whole = fs::read(&list).unwrap();
+    // Within the name of the database.
+    flip(&list, 20);
+    let small = EngineOptions::of(1 << 20, 1 << 18);
+    let refused = Db::open(dir.path(), &[KEYS, VALUES], Journal::External, &small).map(drop).unwrap_err();
+    assert!(matches!(&refused, StorageError::DamagedFile { path, .. } if *path == list), "{refused}");
+    // The end of a change has reached the disk, and its head has not.
+    fs::write(&list, [&whole[..], &[0; 40], b"the rest"].concat()).unwrap();
+    drop(open(dir.path()));
+}
