@@ -11,7 +11,7 @@
 //! times as long, and misses what no reader would meet: values that were replaced or deleted, and filters, which
 //! are passed over if they are damaged.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -112,6 +112,32 @@ pub fn check_old_files(dir: &Path) -> Result<(), StorageError> {
         check_records(dir, &mut |_| ControlFlow::Continue(()))?;
     }
     Ok(())
+}
+
+/// Mends the database in `dir`, which is a copy, if one bit has flipped in each of its damaged files, and answers the
+/// names of these. A file is replaced, so that what it is linked with stays as it is.
+///
+/// All records are read afterwards, by the checksums of their blocks. Nothing proves the rest of a file, so the
+/// records are to be written anew.
+///
+/// # Errors
+/// As [`check_files`], if the damage is of another kind.
+pub fn flip_back(dir: &Path) -> Result<Vec<String>, StorageError> {
+    let (mut mended, go_on) = (Vec::new(), &mut |_| ControlFlow::Continue(()));
+    for file in data_files(dir)? {
+        let Err(damage) = check_file(dir, &file, go_on) else { continue };
+        let path = dir.join(&file.name);
+        let Ok(mut bytes) = fs::read(&path) else { return Err(damage) };
+        let (at, mask) = file.flipped_bit(crc32c::crc32c(&bytes), bytes.len() as u64).ok_or(damage)?;
+        if let Some(byte) = bytes.get_mut(at as usize) {
+            *byte ^= mask;
+        }
+        let replaced = fs::remove_file(&path).and_then(|()| fs::write(&path, bytes));
+        replaced.map_err(|error| StorageError::file("replacing", &path, &error))?;
+        mended.push(file.name);
+    }
+    check_records(dir, go_on)?;
+    Ok(mended)
 }
 
 /// Reads one file. One without a checksum is only made to come from the disk when it is read again.

@@ -20,6 +20,8 @@ mod options;
 pub use batch::Batch;
 pub use cursor::{Cursor, Scan};
 pub use db::{Db, DbView, Family, MemoryUsage, Pinned};
+#[cfg(not(feature = "simulation"))]
+pub use files::flip_back;
 pub use files::{Reading, Tell, check_files, check_list, check_old_files};
 pub(crate) use options::options_with_checksums;
 pub use options::{EngineOptions, FamilySpec, Journal, Workload};

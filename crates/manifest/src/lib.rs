@@ -68,6 +68,22 @@ impl DataFile {
             _ => Ok(()),
         }
     }
+
+    /// The one bit by which a file of `length` bytes with this CRC-32C would be as it was written: the place of its
+    /// byte, and its mask. Takes about a second for 64 MB.
+    ///
+    /// A CRC is linear, so the difference of two tells how far from the end a single flipped bit is. Other damage can
+    /// look like one, with a chance of up to `length` in 2^28: only other checksums prove the answer.
+    pub fn flipped_bit(&self, checksum: u32, length: u64) -> Option<(u64, u8)> {
+        /// Castagnoli's polynomial, with its lowest power in the highest bit (RFC 3720, section 12.1).
+        const POLYNOMIAL: u32 = 0x82f6_3b78;
+        let (wanted, mut difference) = (self.checksum? ^ checksum, 1_u32);
+        let bit = (0..length * 8).rev().find(|_| {
+            difference = (difference >> 1) ^ (POLYNOMIAL * (difference & 1));
+            difference == wanted
+        })?;
+        Some((bit / 8, 1 << (bit % 8)))
+    }
 }
 
 /// The name of the list that counts, by the content of the file [`CURRENT`].

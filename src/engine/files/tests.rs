@@ -180,6 +180,31 @@ fn a_list_whose_last_change_was_torn_ends_before_it() {
 }
 
 #[test]
+fn one_flipped_bit_is_flipped_back_in_a_copy_and_two_are_not() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&open(dir.path()), 0..200);
+    for file in stored(dir.path()) {
+        let (whole, name) = (fs::read(&file).unwrap(), file.file_name().unwrap());
+        for places in [&[0][..], &[whole.len() / 2], &[whole.len() - 1], &[3, 9]] {
+            let copy = tempfile::tempdir().unwrap();
+            copy_folder(dir.path(), copy.path());
+            let (damaged, linked) = (copy.path().join(name), copy.path().join("linked"));
+            for at in places {
+                flip(&damaged, *at);
+            }
+            fs::hard_link(&damaged, &linked).unwrap();
+            let mended = flip_back(copy.path());
+            if places.len() == 1 {
+                assert_eq!(mended.unwrap(), [name.to_str().unwrap()]);
+                assert!(fs::read(damaged).unwrap() == whole && fs::read(linked).unwrap() != whole);
+            } else {
+                assert!(mended.unwrap_err().is_damage());
+            }
+        }
+    }
+}
+
+#[test]
 fn a_flipped_bit_in_a_head_or_footer_is_taken_for_no_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     fill(&open(dir.path()), 0..20);
