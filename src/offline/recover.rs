@@ -7,7 +7,8 @@
 //! is left can tell how many there were; whether there can be any, the members tell.
 //!
 //! All that is said rests on what was read: log and state of each folder, to the last byte. Of the node that is
-//! taken, a state that can't be read is made anew (`store/salvage.rs`), before its folder changes.
+//! taken, a state that can't be read is made anew (`store/salvage.rs`), and gets what only damaged logs still have,
+//! before its folder changes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,15 +18,16 @@ use serde_json::{Value, json};
 
 use super::restore::next_steps;
 use super::{Failure, Format, OPTIONS, OutputArgs, Report, unseen_revision};
-use crate::NodeId;
+use crate::error::StorageError;
 use crate::store::apply::stored_rules;
 use crate::store::data_dir::{
     Belonging, DataDir, DataDirError, LogPosition, claim_restored, refound_at_start,
 };
 use crate::store::rebuilding::{Rebuilding, Stage};
 use crate::store::refounding::{forget_log, leap, note_former};
-use crate::store::salvage::{Laid, Way};
+use crate::store::salvage::{Laid, Way, beyond_log};
 use crate::store::survivor::{Part, Survivor, finish_log};
+use crate::{Entry, NodeId};
 
 /// The end of the command's help.
 pub const HELP: &str = "Examples:
@@ -37,7 +39,7 @@ For a cluster that has lost the folders of half its voters or more, for good. As
 they may come back, wait: nothing is lost then. The nodes whose folders are given must be
 stopped. All of each is read, which takes its time. With --yes the most advanced folder
 becomes that of the only member of a new cluster; copy it before. The others stay as they are,
-and are of no more use, but for a state that can't be read: then other copies help out.
+and are of no more use, but for a state or log that is damaged: then other copies help out.
 
 Exit codes:
   0  done
@@ -75,36 +77,44 @@ struct Left {
 /// Looks at all folders, and makes a new cluster of the best one if that is wanted.
 pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     refuse_repeated(&args.data_dirs)?;
-    let mut all = Vec::new();
+    let (mut all, mut lines) = (Vec::new(), Vec::new());
     for folder in &args.data_dirs {
         let data = DataDir::open_stopped(folder)?;
         if data.refounds() {
             return finish_again(&data, args.yes);
         }
         let Some(belonging) = data.belonging() else {
-            let message = format!("the node of {} belongs to no cluster", folder.display());
-            return Err(Failure::new("data_dir", message).hint("leave it out: there is nothing to recover"));
+            lines.push(format!("the node of {} belongs to no cluster, and has nothing", folder.display()));
+            continue;
         };
         let mut holds = Survivor::look(&data)?;
         holds.read_all(&data)?;
+        holds.flip_back(&data)?;
         all.push(Left { data, belonging, holds });
     }
-    let chosen = choose(&all)?;
+    if all.is_empty() {
+        return Err(Failure::new("data_dir", lines.join("; ")).hint("give the folders of other nodes"));
+    }
+    let Plan { chosen, way, beyond } = Plan::best(&all)?;
+    let root = chosen.data.root().to_owned();
+    for left in all.iter_mut().filter(|left| left.data.root() == root) {
+        left.holds.learn_members(&beyond);
+    }
+    let chosen = all.iter().find(|left| left.data.root() == root).expect("it is one of them");
     let whole = all.iter().filter(|left| left.has_all());
     let present: BTreeSet<NodeId> = whole.map(|left| left.data.node_id()).collect();
     let may_lack = chosen.holds.others_had_majority(&present);
     let sound = all.iter().filter(|left| left.is_sound()).map(|left| left.data.node_id());
     let is_majority = chosen.holds.is_majority(&sound.collect());
-    let others: Vec<_> = all.iter().filter(|left| !std::ptr::eq(*left, chosen)).collect();
-    let way = chosen.way(&others)?;
+    let others = chosen.others_of(&all);
     let interrupted = all.iter().find(|left| left.data.is_half_recovered());
 
     let folder = chosen.data.root().display().to_string();
-    let mut lines: Vec<_> = all.iter().flat_map(Left::lines).collect();
+    lines.extend(all.iter().flat_map(Left::lines));
     lines.push(String::new());
     lines.push(format!("The most advanced is {folder}."));
     lines.extend(way.as_ref().map(|way| told(way, &others)));
-    lines.extend(chosen.warnings(may_lack));
+    lines.extend(chosen.warnings(may_lack, beyond.last()));
     // An operator who has begun, or insists, can't start them as they were.
     if is_majority && interrupted.is_none() && !args.yes {
         let advice = "This is a majority of the voters. Start the nodes instead: nothing is lost then.";
@@ -117,20 +127,23 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         "is_majority": is_majority,
         "is_interrupted": interrupted.is_some(),
         "state_from": way.as_ref().map(name_of),
+        "last_of_all_logs": beyond.last().map(|last| LogPosition::from(last.log_id)),
         "recovered": args.yes,
     });
     if !args.yes {
         lines.extend(way_on(interrupted));
         return Ok(Report { lines, json });
     }
-    let laid = way.map(|way| way.lay(&chosen.data, &OPTIONS)).transpose().map_err(|error| {
+    let laid = chosen.lay(way, &beyond).map_err(|error| {
         let unchanged = "nothing has changed. A folder that has less can be taken by naming it alone; `kvorum \
                          restore` takes a backup or an archive";
         Failure::from(error).hint(unchanged)
     })?;
-    let Recovered { revision, bumped, asks_callers, proven } = chosen.recover(laid).map_err(|failure| {
-        failure.hint("the node does not start before this has ended: mend the cause, and repeat the command")
-    })?;
+    let Recovered { revision, bumped, asks_callers, proven } =
+        chosen.recover(laid, &beyond).map_err(|failure| {
+            failure
+                .hint("the node does not start before this has ended: mend the cause, and repeat the command")
+        })?;
     if let (Some(Laid { mended, .. }), Some(proven)) = (laid, proven) {
         let taken = if mended == 0 {
             String::new()
@@ -161,7 +174,8 @@ pub(super) fn make_alone(folder: &Path, id: NodeId) -> Result<(), Failure> {
     };
     // The option may stay where the node is started from, and others may join before the next start.
     let Some(belonging) = data.belonging() else { return Ok(data.note_alone()?) };
-    let holds = Survivor::look(&data)?;
+    let mut holds = Survivor::look(&data)?;
+    holds.flip_back(&data)?;
     if holds.members().len() < 2 && !data.is_half_recovered() {
         return Ok(data.note_alone()?);
     }
@@ -172,8 +186,9 @@ pub(super) fn make_alone(folder: &Path, id: NodeId) -> Result<(), Failure> {
         return Ok(());
     }
     let left = Left { data, belonging, holds };
-    let laid = left.way(&[])?.map(|way| way.lay(&left.data, &OPTIONS)).transpose()?;
-    let Recovered { revision, bumped, .. } = left.recover(laid)?;
+    let Plan { way, beyond, .. } = Plan::best(std::slice::from_ref(&left))?;
+    let laid = left.lay(way, &beyond)?;
+    let Recovered { revision, bumped, .. } = left.recover(laid, &beyond)?;
     tracing::warn!(revision, goes_on_at = bumped, "this node left its cluster, and is a new one alone");
     for line in left.farewell() {
         tracing::warn!("{line}");
@@ -218,6 +233,37 @@ fn finish_again(data: &DataDir, is_wanted: bool) -> Result<Report, Failure> {
     Ok(Report { lines, json: json!({ "folders": [], "chosen": folder, "recovered": true }) })
 }
 
+/// The folder that is taken, and how it comes by all that any folder has.
+struct Plan<'a> {
+    chosen: &'a Left,
+    /// The way to its state, if its own can't be read.
+    way: Option<Way>,
+    /// The entries by which other logs lead further than its own.
+    beyond: Vec<Entry>,
+}
+
+impl<'a> Plan<'a> {
+    /// The plan for the folder that has the most. If no way leads to its state, that for one with a whole state from
+    /// which the logs lead as far.
+    fn best(all: &'a [Left]) -> Result<Self, Failure> {
+        let (most, is_damaged) = (choose(all)?, |left: &Left| left.holds.log.damage().is_some());
+        let failure = match most.way(&most.others_of(all)) {
+            Ok(way) if all.iter().any(is_damaged) => {
+                return Ok(Self { chosen: most, way, beyond: most.beyond_log(&most.others_of(all))? });
+            }
+            Ok(way) => return Ok(Self { chosen: most, way, beyond: Vec::new() }),
+            Err(failure) => failure,
+        };
+        for chosen in all.iter().filter(|left| left.holds.state == Part::Whole) {
+            let beyond = chosen.beyond_log(&chosen.others_of(all))?;
+            if beyond.last().map(|last| last.log_id) >= most.holds.end {
+                return Ok(Self { chosen, way: None, beyond });
+            }
+        }
+        Err(failure)
+    }
+}
+
 /// The folder that has the most.
 fn choose(all: &[Left]) -> Result<&Left, Failure> {
     // Of two that end alike, the one that an interrupted recovery has begun with.
@@ -253,6 +299,7 @@ fn name_of(way: &Way) -> &'static str {
     match way {
         Way::Log => "log",
         Way::Copy(_) => "copy",
+        Way::Mended(_) => "mended_copy",
         Way::Together(_) => "several_copies",
     }
 }
@@ -267,6 +314,10 @@ fn told(way: &Way, others: &[&Left]) -> String {
             }
             None => "Its state is made anew out of its snapshot and its log.".to_owned(),
         },
+        Way::Mended(_) => {
+            "Its state is made anew out of a copy in which single bits had flipped: the checksums tell which."
+                .to_owned()
+        }
         Way::Together(_) => {
             "All copies of the state are damaged. What one can't read is taken from the others; \
                              whether that is enough shows with --yes, and nothing changes if it is not."
@@ -310,6 +361,22 @@ impl Left {
         ))
     }
 
+    fn others_of<'a>(&self, all: &'a [Self]) -> Vec<&'a Self> {
+        all.iter().filter(|left| !std::ptr::eq(*left, self)).collect()
+    }
+
+    /// The entries by which all that can be read of its log and those of `others` leads further than it has come.
+    fn beyond_log(&self, others: &[&Self]) -> Result<Vec<Entry>, StorageError> {
+        let others: Vec<_> = others.iter().map(|other| &other.data).collect();
+        beyond_log(&self.data, &self.holds, &others)
+    }
+
+    /// Makes a state beside its own, if there is a `way` to one or there are entries `beyond` its log.
+    fn lay(&self, way: Option<Way>, beyond: &[Entry]) -> Result<Option<Laid>, StorageError> {
+        let way = way.or_else(|| Way::of_whole(&self.holds).filter(|_| !beyond.is_empty()));
+        way.map(|way| way.lay(&self.data, beyond, &OPTIONS)).transpose()
+    }
+
     /// The things to know about the members that are left behind.
     fn farewell(&self) -> Vec<String> {
         let (mine, cluster) = (self.data.node_id(), self.belonging.cluster_id);
@@ -327,13 +394,22 @@ impl Left {
 
     /// Makes it the folder of the only member of a new cluster. It may be interrupted at any place and
     /// repeated.
-    fn recover(&self, laid: Option<Laid>) -> Result<Recovered, Failure> {
+    fn recover(&self, laid: Option<Laid>, beyond: &[Entry]) -> Result<Recovered, Failure> {
         let data = &self.data;
         data.begin_recovery()?;
         laid.map_or(Ok(()), |laid| laid.take(data))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Failure::new("storage", error))?;
         let store = runtime.block_on(finish_log(data, self.holds.log == Part::Whole, &OPTIONS))?;
+        // The log goes below, so this is the last moment at which nothing is lost.
+        let (reached, end) =
+            (store.applied_log_id(), beyond.last().map(|last| last.log_id).or(self.holds.end));
+        if let Some(end) = end.filter(|end| reached < Some(*end)) {
+            return Err(Failure::new(
+                "storage",
+                format!("the state has not come to {}", LogPosition::from(end)),
+            ));
+        }
         let revision = store.store().revision();
         let proven = laid.map(|_| store.store().prove()).transpose()?;
         let bumped = leap(&store.store(), unseen_revision(revision), false)?;
@@ -364,7 +440,7 @@ impl Left {
             lines.push("  its log is missing: it has no more than what was applied".to_owned());
         }
         if let Some(damage) = holds.log.damage() {
-            lines.push(format!("  its log is damaged: it has no more than what was applied ({damage})"));
+            lines.push(format!("  its log is damaged ({damage})"));
         }
         lines.extend(holds.state.damage().map(|damage| format!("  its state is damaged ({damage})")));
         if let Some(end) = belonging.catches_up_to {
@@ -373,17 +449,19 @@ impl Left {
         lines
     }
 
-    /// The things to know before this folder is taken.
-    fn warnings(&self, may_lack: bool) -> Vec<String> {
-        let (last, committed) = (self.holds.end.map_or(0, |end| end.index), self.holds.committed);
-        let loss = if may_lack && self.holds.log != Part::Whole {
-            "Writes that only its log or missing nodes had are lost. Nothing here tells if there are any."
+    /// The things to know before this folder is taken, with the last entry that the logs add together if they do.
+    fn warnings(&self, may_lack: bool, beyond: Option<&Entry>) -> Vec<String> {
+        let end = beyond.map(|last| last.log_id).or(self.holds.end);
+        let (last, committed) = (end.map_or(0, |end| end.index), self.holds.committed);
+        let loss = if may_lack && (self.holds.log != Part::Whole || beyond.is_some()) {
+            "Writes that only missing nodes or damaged parts of logs had are lost. Nothing here tells if there are any."
         } else if may_lack {
             "Writes that only missing nodes had confirmed are lost. Nothing here tells if there are any."
         } else {
             "No acknowledged write is lost: the missing nodes could not confirm one alone."
         };
-        let mut lines = vec![loss.to_owned()];
+        let added = beyond.map(|_| format!("All that can be read of the logs leads on to entry {last}."));
+        let mut lines: Vec<_> = added.into_iter().chain([loss.to_owned()]).collect();
         if last > committed {
             let range = format!("{} to {last}", committed + 1);
             lines.push(format!("Entries {range} may never have been committed, and count all the same."));

@@ -28,7 +28,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
-use kvorum_manifest::unmasked;
+use kvorum_manifest::{unmasked, varint};
 
 use crate::error::StorageError;
 
@@ -88,6 +88,73 @@ pub(super) fn audit(dir: &Path, flushed: Option<Flushed>, synced: Option<u64>) -
     let (path, at) = before.map_or_else(|| (dir.to_owned(), 0), |end| (end.path, end.stop));
     let why = "it ends there, and more of it was on disk".to_owned();
     Err(StorageError::DamagedLog { path, at, why })
+}
+
+/// Is handed key and value of a put, or `None` where something can't be read.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(Option<(&[u8], &[u8])>);
+
+/// Hands on each put in the write-ahead log in `dir` that can be read, whatever is damaged before it, and that is not
+/// among what was `flushed`. Puts that were replaced or deleted since are among them.
+///
+/// # Errors
+/// If a file can't be read.
+pub(super) fn visit_puts(dir: &Path, flushed: Flushed, visit: Visit<'_>) -> Result<(), StorageError> {
+    let mut survey = Survey { next: Some(flushed.sequence + 1), ..Survey::default() };
+    for (number, path) in files(dir)?.into_iter().filter(|(number, _)| *number >= flushed.oldest) {
+        let (mut blocks, log) = (Blocks::open(&path)?, number as u32);
+        // The batch so far, unless a part of it is damaged.
+        let mut batch: Option<Vec<u8>> = None;
+        loop {
+            let mut next = Some(0);
+            while let Some(at) = next.filter(|at| at + HEADER <= BLOCK) {
+                let Some((kind, payload)) = fragment(&blocks.block, at, log) else {
+                    (batch, next) = (None, after_damage(&blocks.block, at, log));
+                    continue;
+                };
+                next = Some(at + HEADER + payload.len());
+                if kind.begins() {
+                    batch = Some(Vec::new());
+                }
+                if let Some(batch) = &mut batch {
+                    batch.extend_from_slice(payload);
+                }
+                if let Some(batch) = batch.take_if(|_| kind.ends()) {
+                    if batch.first_chunk().map(|sequence| u64::from_le_bytes(*sequence)) > survey.next {
+                        visit(None);
+                    }
+                    survey.count(&batch);
+                    let mut rest = batch.get(BATCH_HEADER..).unwrap_or_default();
+                    while next_operation(&mut rest, visit).is_some() {}
+                }
+            }
+            if !blocks.advance()? {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Takes one operation off the `rest` of a batch, and hands it on if it is a put. `None` at the end.
+///
+/// An operation is a tag, the number of its column family, and one or two texts behind their lengths.
+fn next_operation(rest: &mut &[u8], visit: Visit<'_>) -> Option<()> {
+    const DELETE: u8 = 0x4;
+    const PUT: u8 = 0x5;
+    const DELETE_RANGE: u8 = 0xe;
+    fn text<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+        let length = usize::try_from(varint(rest)?).ok()?;
+        rest.split_off(..length)
+    }
+    let tag = *rest.split_off_first()?;
+    varint(rest)?;
+    match tag {
+        PUT => visit(Some((text(rest)?, text(rest)?))),
+        DELETE => drop(text(rest)?),
+        DELETE_RANGE => drop((text(rest)?, text(rest)?)),
+        _ => return None,
+    }
+    Some(())
 }
 
 /// The end of the files so far.

@@ -17,7 +17,7 @@ use rocksdb::{
 };
 
 #[cfg(not(feature = "simulation"))]
-use super::log_audit::{Flushed, audit};
+use super::log_audit::{Flushed, Visit, audit, visit_puts};
 use super::log_codec::{
     Entry, LogId, Vote, entry_size, put_stored_entry, read_stored_entry, read_stored_log_id,
     read_stored_vote, stored_log_id, stored_vote,
@@ -40,6 +40,10 @@ const PURGED: &[u8] = b"last_purged";
 /// An empty folder that exists while the log is being opened.
 #[cfg(not(feature = "simulation"))]
 const NO_WAL: &str = "no-wal";
+
+/// The property that has the number of the oldest file of the write-ahead log that is needed.
+#[cfg(not(feature = "simulation"))]
+const OLDEST_WAL: &str = "rocksdb.min-log-number-to-keep";
 
 const MIB: usize = 1024 * 1024;
 
@@ -115,18 +119,92 @@ pub(super) fn flushed(dir: &Path) -> Result<Option<Flushed>, StorageError> {
     if !exists(dir)? {
         return Ok(None);
     }
+    let (oldest, sequence) = without_wal(dir, |options| {
+        let db = DB::open_for_read_only(&options, dir, false)?;
+        Ok((db.property_int_value(OLDEST_WAL)?, db.latest_sequence_number()))
+    })?;
+    let unknown = || damaged("the database does not say which log it needs".to_owned());
+    oldest.map(|oldest| Some(Flushed { oldest, sequence })).ok_or_else(unknown)
+}
+
+/// Has `open` open the database in `dir` by options that let it find no write-ahead log.
+#[cfg(not(feature = "simulation"))]
+fn without_wal<T>(
+    dir: &Path,
+    open: impl FnOnce(Options) -> Result<T, rocksdb::Error>,
+) -> Result<T, StorageError> {
+    crate::engine::check_list(dir)?;
     let nowhere = dir.join(NO_WAL);
     std::fs::create_dir_all(&nowhere).map_err(|error| StorageError::file("creating", &nowhere, &error))?;
     let mut options = Options::default();
     options.set_wal_dir(&nowhere);
-    let asked = DB::open_for_read_only(&options, dir, false).and_then(|db| {
-        let oldest = db.property_int_value("rocksdb.min-log-number-to-keep")?;
-        Ok((oldest, db.latest_sequence_number()))
-    });
+    let opened = open(options);
     std::fs::remove_dir(&nowhere).map_err(|error| StorageError::file("removing", &nowhere, &error))?;
-    let (oldest, sequence) = asked.map_err(failed("opening the log"))?;
-    let unknown = || damaged("the database does not say which log it needs".to_owned());
-    oldest.map(|oldest| Some(Flushed { oldest, sequence })).ok_or_else(unknown)
+    opened.map_err(failed("opening the log"))
+}
+
+/// Hands on each entry from the index `begin` on that can be read in `dir`, and `None` where something can't. Entries
+/// that were replaced may be among them, and come before those that took their place. Changes nothing.
+///
+/// # Errors
+/// When the file system refuses.
+#[cfg(not(feature = "simulation"))]
+pub(super) fn visit_remains(
+    dir: &Path,
+    begin: u64,
+    visit: &mut dyn FnMut(Option<Entry>),
+) -> Result<(), StorageError> {
+    let visit: Visit<'_> = &mut |put| {
+        let Some((key, value)) = put else { return visit(None) };
+        // The keys of the other family have other lengths.
+        if let Some(index) = index_of(key).ok().filter(|index| *index >= begin) {
+            visit(read_stored_entry(index, Bytes::copy_from_slice(value)).ok());
+        }
+    };
+    let nothing = Flushed { oldest: 0, sequence: 0 };
+    let flushed = match exists(dir)?.then(|| visit_tables(dir, begin, visit)) {
+        Some(Err(error)) if error.is_damage() => nothing,
+        read => read.transpose()?.unwrap_or(nothing),
+    };
+    visit_puts(dir, flushed, visit)
+}
+
+/// Hands on all entries from the index `begin` on that can be read in the tables in `dir`, and answers how far these go.
+#[cfg(not(feature = "simulation"))]
+fn visit_tables(dir: &Path, begin: u64, visit: Visit<'_>) -> Result<Flushed, StorageError> {
+    let db = without_wal(dir, |mut options| {
+        // A table that can't be opened must keep nobody from the others.
+        options.set_paranoid_checks(false);
+        DB::open_cf_for_read_only(&options, dir, [LOGS], false)
+    })?;
+    let log = LogDb {
+        db,
+        synced: None,
+        #[cfg(test)]
+        options: Options::default(),
+    };
+    let end = log.files()?.last().map_or(0, |(last, _)| last + 1);
+    let mut next = begin;
+    while next < end {
+        let mut entries = log.db.raw_iterator_cf(log.family(LOGS));
+        entries.seek(next.to_be_bytes());
+        while let Some((key, value)) = entries.item() {
+            visit(Some((key, value)));
+            next = index_of(key)? + 1;
+            entries.next();
+        }
+        match entries.status().map_err(failed("reading the log")) {
+            Ok(()) => break,
+            // Nothing tells where a damaged block ends.
+            Err(error) if error.is_damage() => {
+                visit(None);
+                next += 1;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let oldest = log.db.property_int_value(OLDEST_WAL).map_err(failed("reading the log"))?;
+    Ok(Flushed { oldest: oldest.unwrap_or_default(), sequence: log.db.latest_sequence_number() })
 }
 
 /// Refuses a log that lost something which was synced. Changes nothing.

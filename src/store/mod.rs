@@ -16,6 +16,7 @@ pub mod recent;
 pub mod refounding;
 pub mod replay;
 pub mod roster;
+#[cfg(not(feature = "simulation"))]
 pub mod salvage;
 pub mod snapshot;
 pub mod space;
@@ -31,6 +32,8 @@ mod generation;
 mod log_audit;
 mod log_cache;
 mod log_db;
+#[cfg(not(feature = "simulation"))]
+mod log_remains;
 mod log_sizes;
 #[cfg(not(feature = "simulation"))]
 mod log_synced;

@@ -1,8 +1,12 @@
 //! A state for a survivor whose own can't be read.
 //!
 //! The state is what the log has made (I3). So any copy of it will do from which the log leads on: a snapshot
-//! of the node, or the state of another one. If all of them are damaged, each at another place, they are brought
-//! to the same entry and put together, and the chain of hashes proves what comes of that.
+//! of the node, or the state of another one. If all of them are damaged, one will do in which single bits
+//! have flipped, for its checksums tell which. Else they are brought to the same entry and put together. The chain of
+//! hashes proves what comes of that.
+//!
+//! Damaged logs may hold entries that no whole one has. They are put together too (`log_remains.rs`), and applied to
+//! that state.
 //!
 //! All of this happens in a new generation of the state. Until it is whole and [taken](Laid::take) nothing has
 //! changed, and the next start clears what was interrupted.
@@ -16,8 +20,10 @@ use super::data_dir::{DataDir, sync_dir};
 use super::entry_batch::{EntryBatch, commands_of};
 use super::generation;
 use super::log_db::LogDb;
+use super::log_remains::Remains;
 use super::snapshot::{self, SnapshotDir, link_files, remove_dir, sync_files};
 use super::survivor::{Part, Survivor, begin_of, read_log, read_state, visit};
+use crate::Entry;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, ReadError, Store, merge};
 
@@ -31,6 +37,8 @@ pub enum Way {
     Log,
     /// The whole copy in this folder, and the log behind it.
     Copy(PathBuf),
+    /// The copy in this folder, in which flipped bits were flipped back, and the log behind it.
+    Mended(PathBuf),
     /// The parts that the damaged copies in these folders have together, and the log behind them. Whether that is enough
     /// shows when it is done.
     Together(Vec<PathBuf>),
@@ -66,15 +74,29 @@ impl Way {
             return Ok(Some(Self::Copy(place)));
         }
         let copies = [own].into_iter().chain(others.iter().copied());
+        if let Some(place) = copies.clone().filter(|copy| copy.mended.is_some()).find_map(far_enough) {
+            return Ok(Some(Self::Mended(place)));
+        }
         let places: Vec<_> = copies.filter_map(far_enough).collect();
         Ok((places.len() > 1).then_some(Self::Together(places)))
     }
 
-    /// Makes the state in a new generation of that in `data`, and proves it.
+    /// The way to a copy of the state of `own`, which is whole.
+    pub fn of_whole(own: &Survivor) -> Option<Self> {
+        own.place.as_ref().map(|(place, _)| Self::Copy(place.clone()))
+    }
+
+    /// Makes the state in a new generation of that in `data`, applies what it lacks of the entries `beyond`, and
+    /// proves it.
     ///
     /// # Errors
     /// When the copies lack something together, or the file system refuses.
-    pub fn lay(&self, data: &DataDir, options: &EngineOptions) -> Result<Laid, StorageError> {
+    pub fn lay(
+        &self,
+        data: &DataDir,
+        beyond: &[Entry],
+        options: &EngineOptions,
+    ) -> Result<Laid, StorageError> {
         let state = data.state();
         let number = generation::unused(&state, generation::current(&state).ok().flatten().unwrap_or(0));
         let place = generation::folder(&state, number);
@@ -84,8 +106,14 @@ impl Way {
                 link_files(&SnapshotDir::kept(from.clone()), &place)?;
                 0
             }
+            Self::Mended(from) => merge(&[Store::open_read_only(from, options)?], &place, options)?,
             Self::Together(copies) => put_together(data, copies, &place, options)?,
         };
+        if !beyond.is_empty() {
+            advance(&place, options, |next, apply| {
+                beyond.iter().filter(|entry| entry.log_id.index >= next).try_for_each(apply)
+            })?;
+        }
         let store = Store::open(&place, options)?;
         let proven = store.prove().map_err(ReadError::into_trouble)?;
         store.close()?;
@@ -93,6 +121,24 @@ impl Way {
         sync_dir(&state)?;
         Ok(Laid { number, mended, proven })
     }
+}
+
+/// The entries by which the state of `own`, in the folder `data`, comes further than by its own log: out of that, and
+/// of all that can be read of the logs in the folders `others`. None unless there are such entries.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn beyond_log(data: &DataDir, own: &Survivor, others: &[&DataDir]) -> Result<Vec<Entry>, StorageError> {
+    let begin = match &own.place {
+        // A state that is made anew may begin anywhere in the log.
+        _ if own.state != Part::Whole && own.log == Part::Whole => begin_of(&read_log(data)?),
+        Some((_, next)) => *next,
+        None => 0,
+    };
+    let logs: Vec<_> =
+        [data].iter().chain(others).map(|data| data.log()).filter(|log| log.exists()).collect();
+    let logs: Vec<_> = logs.iter().map(PathBuf::as_path).collect();
+    Ok(Remains::read(&logs, begin)?.into_log(own.end))
 }
 
 /// A state that waits to take the place of a damaged one.
@@ -135,7 +181,8 @@ fn put_together(
         if reached < furthest {
             let own = place.with_extension(format!("{}", advanced.len()));
             link_files(&SnapshotDir::kept(copy.clone()), &own)?;
-            advance(data, &own, furthest, options)?;
+            let log = LogDb::open_read_only(&data.log())?;
+            advance(&own, options, |next, apply| visit(&log, next, furthest, apply))?;
             *store = look(&own)?;
             advanced.push(own);
         }
@@ -146,9 +193,16 @@ fn put_together(
     mended
 }
 
-/// Applies the log in `data` to the store in the folder `place` up to before the index `end`.
-fn advance(data: &DataDir, place: &Path, end: u64, options: &EngineOptions) -> Result<(), StorageError> {
-    let (store, log) = (Store::open(place, options)?, LogDb::open_read_only(&data.log())?);
+/// The receiver of entries that are to be applied.
+type Apply<'a> = &'a mut dyn FnMut(&Entry) -> Result<(), StorageError>;
+
+/// Applies entries to the store in the folder `place`. `entries` is told the index of the next one, and hands them on.
+fn advance(
+    place: &Path,
+    options: &EngineOptions,
+    entries: impl FnOnce(u64, Apply<'_>) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let store = Store::open(place, options)?;
     let (applied, rules) = (Applied::of(&store)?, Arc::new(stored_rules(&store)?));
     let next = applied.log_id.map_or(0, |last| last.index + 1);
     let write = |batch: EntryBatch<'_>| {
@@ -158,7 +212,7 @@ fn advance(data: &DataDir, place: &Path, end: u64, options: &EngineOptions) -> R
         Ok::<_, StorageError>((applied, access.rules))
     };
     let (mut batch, mut gathered) = (Some(EntryBatch::new(&store, applied, rules)), 0);
-    visit(&log, next, end, |entry| {
+    entries(next, &mut |entry| {
         let commands = commands_of(entry)?;
         if let Some(full) =
             batch.take_if(|batch| batch.is_full_for(&commands) || gathered >= ENTRIES_PER_BATCH)

@@ -21,6 +21,7 @@ use super::generation;
 use super::log_codec::Payload;
 use super::log_db::{Found, LogDb};
 use super::log_store::{FatalHook, LogOptions, RocksLogStore};
+use super::roster::Roster;
 use super::snapshot::{self, LOOK, SnapshotDir};
 use super::state_machine::StateMachineStore;
 use crate::error::StorageError;
@@ -65,7 +66,7 @@ pub struct Survivor {
     pub log: Part,
     /// Its state, or the snapshot that is to take its place.
     pub state: Part,
-    /// The last entry that it has, in its log or applied. Of several nodes, the one whose last entry is
+    /// The last entry that it has, in its log if that is whole, or applied. Of several nodes, the one whose last entry is
     /// the latest has all that any of them has of what was committed.
     pub end: Option<LogId>,
     /// Index of the last entry that is known to be committed; later ones may be committed too. Zero if
@@ -73,10 +74,13 @@ pub struct Survivor {
     pub committed: u64,
     /// Index of the last applied entry; zero if there is none.
     pub applied: u64,
+    applied_id: Option<LogId>,
     /// The revision of the state, before the rest of the log is applied.
     pub revision: i64,
     /// The folder with the state, if that tells how far it has come, and the index of the entry that comes next.
     pub(super) place: Option<(PathBuf, u64)>,
+    /// The copy of a damaged state in which flipped bits were flipped back, if `place` is that.
+    pub mended: Option<SnapshotDir>,
     /// The memberships that may count: that of the state, and later ones in the log.
     memberships: Vec<Membership>,
 }
@@ -97,8 +101,10 @@ impl Survivor {
             end: None,
             committed: 0,
             applied: 0,
+            applied_id: None,
             revision: OLDEST_REVISION,
             place: None,
+            mended: None,
             memberships: Vec::new(),
         };
         match place.flatten() {
@@ -119,9 +125,13 @@ impl Survivor {
         }
         if RocksLogStore::exists(&data.log())? {
             let log = LogDb::open_read_only(&data.log());
-            survivor.log = Part::of(log.and_then(|log| survivor.look_into(&log)))?.0;
+            let looked = log.and_then(|log| survivor.look_into(&log));
+            survivor.judge_log(looked)?;
         }
-        survivor.memberships.retain(|membership| membership.voter_ids().next().is_some());
+        if survivor.memberships.is_empty() && survivor.state.damage().is_some() {
+            let noted = Roster::stored(data).and_then(|roster| roster.into_membership(data.node_id()));
+            survivor.memberships.extend(noted.map(|noted| noted.membership().clone()));
+        }
         Ok(survivor)
     }
 
@@ -130,9 +140,10 @@ impl Survivor {
         let store = Store::open_read_only(&place, &LOOK)?;
         let applied = Applied::of(&store)?;
         (self.applied, self.committed, self.end) = (applied.index(), applied.index(), applied.log_id);
-        self.revision = store.revision();
+        (self.applied_id, self.revision) = (applied.log_id, store.revision());
         self.place = Some((place, applied.log_id.map_or(0, |last| last.index + 1)));
         self.memberships = vec![applied.membership.membership().clone()];
+        self.memberships.retain(|membership| membership.voter_ids().next().is_some());
         Ok(())
     }
 
@@ -153,6 +164,24 @@ impl Survivor {
         })
     }
 
+    /// Takes note of how the log was `read`. Entries of a damaged one don't count: nobody would apply them.
+    fn judge_log(&mut self, read: Result<(), StorageError>) -> Result<(), StorageError> {
+        self.log = Part::of(read)?.0;
+        if self.log != Part::Whole {
+            self.end = self.applied_id;
+        }
+        Ok(())
+    }
+
+    /// Takes note of the members that `entries` name, which lead further than it has come.
+    pub fn learn_members(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            if let Payload::Membership(membership) = &entry.payload {
+                self.memberships.push(membership.clone());
+            }
+        }
+    }
+
     /// Reads all that the node has, whatever its start would read of it.
     ///
     /// # Errors
@@ -162,7 +191,36 @@ impl Survivor {
             self.state = Part::of(read_state(place))?.0;
         }
         if self.log == Part::Whole {
-            self.log = Part::of(read_log(data))?.0;
+            self.judge_log(read_log(data).map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Goes on with a copy of the damaged state if that can be read once single bits are flipped back. The copy is
+    /// made of links, and goes with this.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    #[cfg(not(feature = "simulation"))]
+    pub fn flip_back(&mut self, data: &DataDir) -> Result<(), StorageError> {
+        let (Part::Damaged(_), Ok(Some(number))) = (&self.state, generation::current(&data.state())) else {
+            return Ok(());
+        };
+        let (state, copy) =
+            (generation::folder(&data.state(), number), SnapshotDir::incoming(&data.snapshots(), "mended")?);
+        if !state.exists() {
+            return Ok(());
+        }
+        snapshot::link_files(&SnapshotDir::kept(state), copy.path())?;
+        let mending = crate::engine::flip_back(copy.path()).and_then(|_| copy.meta());
+        let (_, Some(covered)) = Part::of(mending)? else { return Ok(()) };
+        // A snapshot that was being taken over has more.
+        if covered.last_log_id.map_or(0, |last| last.index) >= self.applied {
+            self.come_to(copy.path().to_owned())?;
+            self.mended = Some(copy);
+            if self.log == Part::Whole {
+                self.look_into(&LogDb::open_read_only(&data.log())?)?;
+            }
         }
         Ok(())
     }

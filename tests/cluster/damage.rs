@@ -281,3 +281,33 @@ async fn a_node_with_a_damaged_log_finds_its_cluster_though_all_that_it_knew_wer
     until_mended(&cluster, 3).await;
     cluster.assert_has_all(&acknowledged).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_logs_lose_nothing_by_the_command_that_the_status_names() {
+    let mut cluster = watchful().form(3).await;
+    cluster.node(3).kill();
+    let acknowledged = write_through(&cluster, &[1, 2], 200).await;
+    for (node, tenths) in [(1, 3), (2, 7)] {
+        cluster.node(node).kill();
+        damage_log(&cluster, node, tenths);
+    }
+    for node in cluster.ids() {
+        cluster.node(node).start().await;
+    }
+    until_status_says(
+        &cluster,
+        "are no majority: stop all nodes and make a new cluster of their folders (`kvorum recover`)",
+    )
+    .await;
+    let mut words = vec!["recover".to_owned(), "--yes".to_owned(), "--json".to_owned()];
+    for node in cluster.nodes.values_mut() {
+        assert_eq!(node.terminate().await.0, Some(0));
+        words.push(format!("--data-dir={}", node.data_dir().display()));
+    }
+    let told = Cli::of(&cluster).ok(&words.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let told: serde_json::Value = serde_json::from_str(&told).unwrap();
+    let chosen = cluster.nodes.values().find(|node| told["chosen"] == node.data_dir().to_str().unwrap());
+    let chosen = chosen.unwrap().id;
+    cluster.node(chosen).start().await;
+    cluster.assert_has_all(&acknowledged).await;
+}

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 mod list;
 
-pub use list::unmasked;
+pub use list::{unmasked, varint};
 
 /// The file that names the list which counts.
 pub const CURRENT: &str = "CURRENT";

@@ -176,21 +176,26 @@ impl Edit {
     }
 }
 
+/// Takes a number off the front of `bytes`, as the database writes them: seven bits in a byte, the lowest first.
+/// `None` if they end within it.
+pub fn varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = bytes.split_off_first()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(number);
+        }
+    }
+    None
+}
+
 /// The fields of a record, of which the first ones were read.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn number(&mut self) -> Result<u64, Fault> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let Some((byte, rest)) = self.0.split_first() else { break };
-            self.0 = rest;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Ok(number);
-            }
-        }
-        Err(Fault::Damaged("a record ends within a field".to_owned()))
+        varint(&mut self.0).ok_or_else(|| Fault::Damaged("a record ends within a field".to_owned()))
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], Fault> {

@@ -125,7 +125,7 @@ impl Service {
     /// data can still be read.
     fn serve_all_the_same(&self, damage: &str, obstacle: &str) {
         let told = format!(
-            "this node's data is damaged, and no other voter has all of it: {damage}; it serves what it can read, and {obstacle}. If the others are damaged at other places, stop all nodes and make one sound state of their folders (`kvorum recover`); otherwise export what can be read (`kvorum export`), and restore a backup (`kvorum restore`)"
+            "this node's data is damaged, and no other voter has all of it: {damage}; it serves what it can read, and {obstacle}. Stop all nodes and make one sound state of their folders (`kvorum recover`); if that fails, export what can be read (`kvorum export`), and restore a backup (`kvorum restore`)"
         );
         if self.inner.soundness.note_difference(Some(told.clone()), false) {
             tracing::error!("{told}");

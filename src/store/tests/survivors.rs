@@ -9,7 +9,7 @@ use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
 use crate::TypeConfig;
-use crate::store::salvage::{Laid, Way};
+use crate::store::salvage::{Laid, Way, beyond_log};
 use crate::store::survivor::{Part, Survivor, finish_log};
 use crate::store::{FatalHook, LogOptions, RocksLogStore, generation};
 
@@ -132,7 +132,7 @@ async fn a_damaged_state_is_made_anew_out_of_a_log_that_has_everything() {
     assert!(survivor.log == Part::Whole && matches!(survivor.state, Part::Damaged(_)), "{survivor:?}");
     let way = Way::find(&data, &survivor, &[]).unwrap().unwrap();
     assert_eq!(way, Way::Log);
-    assert_leads_to_all(way.lay(&data, &small()).unwrap(), &data).await;
+    assert_leads_to_all(way.lay(&data, &[], &small()).unwrap(), &data).await;
 }
 
 #[tokio::test]
@@ -157,11 +157,71 @@ async fn what_one_damaged_copy_lacks_is_taken_from_another_one_at_the_same_entry
     for table in 0..tables(&two).len() {
         flip_bit(&two, table);
         if let Some(way @ Way::Together(_)) = Way::find(&one, &read(&one), &[&read(&two)]).unwrap() {
-            laid.extend(way.lay(&one, &small()).map(|laid| (way, laid)));
+            laid.extend(way.lay(&one, &[], &small()).map(|laid| (way, laid)));
         }
         flip_bit(&two, table);
     }
     let (_, last) = laid.last().expect("some damage is in nobody's way");
     assert!(last.mended > 0 && last.proven > 0, "{last:?}");
     assert_leads_to_all(*last, &one).await;
+}
+
+/// Changes a byte in the largest file of the log that ends with `extension`, after so many tenths of it.
+fn damage_log(data: &DataDir, extension: &str, tenths: usize) {
+    let files = fs::read_dir(data.log()).unwrap().map(|entry| entry.unwrap().path());
+    let file = files.filter(|path| path.extension().is_some_and(|it| it == extension));
+    let file = file.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut bytes = fs::read(&file).unwrap();
+    let at = bytes.len() * tenths / 10;
+    bytes[at] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn logs_that_are_damaged_at_different_places_make_a_whole_one() {
+    let fatal: FatalHook = Arc::new(|error| panic!("{error}"));
+    for (first, second) in [(("log", 2), ("log", 7)), (("sst", 1), ("log", 5))] {
+        let [(one, _one), (two, _two)] = [stopped_at(10).await, stopped_at(5).await];
+        for (data, (extension, tenths)) in [(&one, first), (&two, second)] {
+            // The next start moves these into a table.
+            write_log(data, (0..=30).map(entry).collect()).await;
+            let mut log =
+                RocksLogStore::open(&data.log(), LogOptions::default(), Arc::clone(&fatal)).unwrap();
+            for index in 31..=60 {
+                let (flushed, written) = TypeConfig::oneshot();
+                log.append([entry(index)], IOFlushed::signal(flushed)).await.unwrap();
+                written.await.unwrap().unwrap();
+            }
+            log.close().await.unwrap();
+            damage_log(data, extension, tenths);
+            assert!(read(data).log.damage().is_some(), "{extension} {tenths}");
+        }
+        let survivor = read(&one);
+        let alone = beyond_log(&one, &survivor, &[]).unwrap();
+        assert!(alone.last().is_none_or(|last| last.log_id < log_id(60)), "nothing is taken behind a gap");
+        let beyond = beyond_log(&one, &survivor, &[&two]).unwrap();
+        Way::of_whole(&survivor).unwrap().lay(&one, &beyond, &small()).unwrap().take(&one).unwrap();
+        let whole = Node::new();
+        whole.apply_to(60).await;
+        assert_same(&dump(&finish_log(&one, false, &small()).await.unwrap().store()), &whole.dump());
+    }
+}
+
+#[tokio::test]
+async fn a_log_whose_ends_can_be_read_and_whose_middle_can_not_counts_for_nothing_by_itself() {
+    let (data, _dir) = stopped_at(10).await;
+    let large = |index| {
+        let mut dice = Dice(index);
+        let value: Vec<_> = (0..8_000).map(|_| dice.roll(256) as u8).collect();
+        normal(index, &Command::put("k", value))
+    };
+    write_log(&data, (0..=10).map(entry).chain((11..=60).map(large)).collect()).await;
+    // This start moves them into a table of several blocks.
+    write_log(&data, vec![entry(61)]).await;
+    damage_log(&data, "sst", 5);
+    let survivor = read(&data);
+    assert!(survivor.log.damage().is_some());
+    assert_eq!(survivor.end, Some(log_id(10)));
+    let last = beyond_log(&data, &survivor, &[]).unwrap().pop().unwrap().log_id;
+    assert!(log_id(10) < last && last < log_id(60), "{last}");
 }
