@@ -244,6 +244,76 @@ async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() 
     .await;
 }
 
+/// Three nodes that read their files no more often than usual, and a bit that has flipped in a table and snapshot of
+/// their leader, node 1, where nobody looks. Node 3 was away meanwhile if it is to be.
+async fn unnoticed_damage(is_one_away: bool) -> (TestCluster, BTreeMap<String, Acknowledged>) {
+    let builder = Builder::new().options(|options| {
+        options.compare_interval_ms = Some(200);
+        options.log_entries_to_keep = Some(0);
+    });
+    let mut cluster = builder.form(3).await;
+    if is_one_away {
+        cluster.node(3).kill();
+    }
+    let acknowledged = write_through(&cluster, &[1, 2], 300).await;
+    let last = cluster.settle().await.last_log_index;
+    for id in [1, 2] {
+        cluster.http.post(cluster.addr(id), "/v1/snapshot", &json!({})).await.ok();
+        eventually("the log is purged", async || {
+            let purged = cluster.status(id).await.purged_index;
+            if purged >= last { Ok(()) } else { Err(format!("purged up to {purged:?}")) }
+        })
+        .await;
+    }
+    cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({ "to": 1 })).await.ok();
+    flip_in(&shared_table(&cluster.nodes[&1].data_dir()));
+    (cluster, acknowledged)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_nobody_has_read_reaches_neither_a_node_that_was_away_nor_a_new_one() {
+    for taker in [3, 4] {
+        let (mut cluster, acknowledged) = unnoticed_damage(taker == 3).await;
+        if taker == 3 {
+            cluster.node(3).start().await;
+        } else {
+            cluster.add_node(4).await;
+            // Its leader may be another one by the time it has everything.
+            eventually("the new node is a learner", async || {
+                let answer = cluster.add_learner(2, 4).await;
+                if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+            })
+            .await;
+        }
+        until_mended(&cluster, 1).await;
+        cluster.assert_has_all(&acknowledged).await;
+        assert_eq!(cluster.status(taker).await.rebuilt_ms, None, "node {taker} was given the damage");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_damage_that_nobody_has_read_is_none() {
+    let (cluster, _) = unnoticed_damage(false).await;
+    let shelf = tempfile::tempdir().unwrap();
+    let file = shelf.path().join("a.backup");
+    let words = ["backup", "create", file.to_str().unwrap(), "--endpoints", cluster.addr(1)];
+    assert_ne!(Cli::of(&cluster).code(&words).await, Some(0));
+    assert!(!file.exists());
+    until_mended(&cluster, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reading_of_all_files_finds_damage_where_only_a_start_would_look() {
+    let cluster = watchful().form(3).await;
+    let acknowledged = write_through(&cluster, &[1], 100).await;
+    cluster.http.post(cluster.addr(2), "/v1/snapshot", &json!({})).await.ok();
+    // The footer, which is read once when the table is opened.
+    let table = shared_table(&cluster.nodes[&2].data_dir());
+    flip_at(&table, fs::metadata(&table).unwrap().len() - 1);
+    until_mended(&cluster, 2).await;
+    cluster.assert_has_all(&acknowledged).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_last_batch_is_damaged_says_so_and_waits_until_the_others_have_everything() {
     let mut cluster = watchful().form(3).await;
