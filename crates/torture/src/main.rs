@@ -158,7 +158,7 @@ struct MutantArgs {
 
 /// In the place of faults: short runs with flipped bits, so many after one another.
 const ROT: &str = "rot";
-const ROT_RUNS: u64 = 12;
+const ROT_RUNS: u64 = 6;
 
 /// The planted bugs of the server, and the faults that can show each. All faults together
 /// show them too, but each of these comes up less often then.

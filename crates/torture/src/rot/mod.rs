@@ -73,8 +73,7 @@ pub async fn run(plan: &Plan) -> Result<Account, HarnessError> {
     let mut cluster = Cluster::form(settings(plan, begun)).await?;
     let clock = Clock::since(begun);
     let maker = Restorer::of(&mut cluster, clock)?;
-    let mut dice = Dice::new(plan.seed);
-    let script = Script::draw(&mut dice.fork(), plan.damaged);
+    let (script, mut dice) = draw(plan.seed, plan.damaged);
     let endpoints = cluster.endpoints();
     let nodes = endpoints.borrow().clone();
     let mut clients = Clients::start(nodes, &options(), clock, dice.fork());
@@ -119,6 +118,12 @@ pub async fn run(plan: &Plan) -> Result<Account, HarnessError> {
     }
     account.broken.truncate(TOLD);
     Ok(account)
+}
+
+/// The script of a seed, and the dice for all other choices.
+fn draw(seed: u64, damaged: usize) -> (Script, Dice) {
+    let mut dice = Dice::new(seed);
+    (Script::draw(&mut dice.fork(), damaged), dice)
 }
 
 /// The checkers' findings, in words. The history stays in the folder if there are any.

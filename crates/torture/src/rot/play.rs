@@ -26,6 +26,8 @@ const CALL: Duration = Duration::from_secs(20);
 const SERVED: Duration = Duration::from_secs(60);
 /// Within this time all nodes are whole again, on a busy machine.
 const MENDED: Duration = Duration::from_secs(60);
+/// Within this time two nodes elect a leader if they may, on a busy machine.
+const ELECTED: Duration = Duration::from_secs(6);
 /// How often it is looked.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -149,7 +151,11 @@ impl Play {
                 self.on_node(1, Node::kill)?;
                 self.let_run(0);
                 self.let_run(2);
-                let time = self.dice.millis(2_000, 5_000);
+                let end = Instant::now() + ELECTED;
+                while self.cluster.leader().await.is_none() && Instant::now() < end {
+                    self.cluster.tend(LOOK).await?;
+                }
+                let time = self.dice.millis(1_000, 3_000);
                 self.cluster.tend(time).await?;
                 self.let_run(1);
                 format!("node {} came back while node {} was down", id(2), id(1))
@@ -358,12 +364,28 @@ impl Play {
         std::mem::take(&mut self.recorded)
     }
 
+    /// Damage must stay where it struck, also if it is mended elsewhere.
+    fn look_for_spread(&mut self) {
+        let nodes = self.cluster.ids().into_iter().filter_map(|id| self.cluster.node(id));
+        for node in nodes.filter(|node| node.damage().is_none()) {
+            if let Some(line) = node.log().lines().find(|line| {
+                line.contains("this node's data is damaged (")
+                    || line.contains("this node's data is damaged;")
+            }) {
+                self.account
+                    .broken
+                    .push(format!("node {}, on which no bit flipped, has damage: {line}", node.id));
+            }
+        }
+    }
+
     /// Ends all nodes; gives the account, and the backups that are to be good.
     pub(super) async fn end(mut self) -> (Account, Vec<PathBuf>) {
         if let Err(error) = self.cluster.stop().await {
             self.account.broken.push(format!("the nodes could not be stopped: {error}"));
         }
         self.cluster.search_logs();
+        self.look_for_spread();
         let problems = self.cluster.problems().iter();
         let told = problems.map(|problem| format!("node {}: {}", problem.node, problem.what));
         self.account.broken.extend(told);

@@ -102,6 +102,21 @@ impl Script {
         }
         Self { strikes_leader, is_one_away, hits, events }
     }
+
+    /// True if it can show the planted bug of that name.
+    pub(super) fn can_show(&self, mutant: &str) -> bool {
+        let (hit, event) = (self.hits.first().map(|hit| (hit.place, hit.during)), self.events.first());
+        match mutant {
+            "vote-after-loss" => hit == Some((Place::LogEnd, During::Crash)) && event == Some(&Event::Relief),
+            // The leader sends its state before it has read it.
+            "take-over-unread" => {
+                matches!(hit, Some((Place::StateTable | Place::StateBlob, During::Run)))
+                    && matches!(event, Some(Event::Return | Event::Replace(_)))
+                    && self.strikes_leader
+            }
+            _ => true,
+        }
+    }
 }
 
 /// Half of all bits are those of data, as on disks.

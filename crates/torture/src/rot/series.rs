@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 
-use super::{Account, Plan, clear, run};
+use super::{Account, Plan, clear, draw, run};
 use crate::cluster::HarnessError;
 use crate::ledger::{self, Ledger, LedgerError, Rotten};
 
@@ -38,7 +38,7 @@ pub struct Series {
     pub time: Option<Duration>,
     /// The list of what is done, and gets what will be.
     pub ledger: Option<PathBuf>,
-    /// The planted bug that is to be awake.
+    /// The planted bug that is to be awake. Seeds that can't show it are passed over.
     pub mutant: Option<String>,
 }
 
@@ -69,8 +69,12 @@ impl Series {
         let is_mine = |entry: &&Rotten| entry.commit == self.commit;
         let known = known.rotten.iter().filter(is_mine).map(|entry| (entry.seed, entry.damaged));
         let known: BTreeSet<_> = known.collect();
-        let seeds = (self.from..self.from + self.runs).rev();
-        let seeds = seeds.filter(|seed| !known.contains(&(*seed, self.damaged(*seed) as u64)));
+        let can_show = |seed: &u64| {
+            self.mutant.as_ref().is_none_or(|it| draw(*seed, self.damaged(*seed)).0.can_show(it))
+        };
+        let seeds: Vec<_> = (self.from..u64::MAX).filter(can_show).take(self.runs as usize).collect();
+        let seeds =
+            seeds.into_iter().rev().filter(|seed| !known.contains(&(*seed, self.damaged(*seed) as u64)));
         let progress = Mutex::new(Progress { seeds: seeds.collect(), done: Vec::new() });
         let begun = Instant::now();
         let lanes = (0..self.at_once.max(1)).map(|lane| self.go_on(lane, begun, &progress, &tell));
