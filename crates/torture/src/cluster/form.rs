@@ -98,7 +98,15 @@ impl Cluster {
         let Some(first) = nodes.next() else { return Ok(()) };
         self.demand(first, "/init", "[]".to_owned()).await?;
         for node in nodes {
-            self.demand(first, "/add-learner", json!([node.id, node.advertised()]).to_string()).await?;
+            // On a busy machine it may be too slow for the leader's question who it is.
+            let end = Instant::now() + LIMIT;
+            let body = json!([node.id, node.advertised()]).to_string();
+            while let Err(error) = self.demand(first, "/add-learner", body.clone()).await {
+                if Instant::now() > end {
+                    return Err(error);
+                }
+                tokio::time::sleep(TICK).await;
+            }
         }
         self.demand(first, "/change-membership", json!(self.ids()).to_string()).await
     }
