@@ -142,6 +142,22 @@ impl Comparison {
     }
 }
 
+/// The number of keys that a cluster has at `revision`. Those that were compared may be more or fewer, as keys came
+/// and went meanwhile.
+///
+/// # Errors
+/// When it can't be read.
+pub(super) async fn count_keys(side: &Side, revision: i64) -> Result<u64, Failure> {
+    let all = pb::RangeRequest {
+        key: first_key(),
+        range_end: no_end(),
+        revision,
+        count_only: true,
+        ..Default::default()
+    };
+    Ok(side.range(all).await.map_err(|status| side.failure(&status))?.count as u64)
+}
+
 /// The first thing in which two pages differ.
 fn difference(old: &pb::RangeResponse, new: &pb::RangeResponse) -> Option<String> {
     let is_other = |(old, new): &(&KeyValue, &KeyValue)| {

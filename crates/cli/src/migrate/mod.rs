@@ -29,7 +29,7 @@ use serde_json::json;
 use tonic::Status;
 
 use self::brake::Brake;
-use self::comparison::Comparison;
+use self::comparison::{Comparison, count_keys};
 use self::feed::Feed;
 use self::replay::Replay;
 use self::side::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
@@ -212,13 +212,14 @@ impl Run<'_> {
         let revision = self.old_revision().await?;
         replay.reach(revision, &mut feed, self.progress, io).await?;
         self.progress.stage(io, "comparing all keys");
-        let keys = self.compare(Comparison::of_values(), &mut replay, &mut feed, io).await?.keys;
+        self.compare(Comparison::of_values(), &mut replay, &mut feed, io).await?;
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         if self.args.hand_over {
             let done = self.hand_over(&mut replay, &mut feed, io).await?;
             self.progress.clear(io);
             return self.tell(&done, io);
         }
+        let keys = count_keys(new, revision).await?;
         self.progress.clear(io);
         let text = format!("equal at revision {revision}: {}", counted(keys, "key"));
         io.done(self.args.format(), &text, &json!({ "equal_at": revision, "keys": keys }))?;
@@ -331,7 +332,6 @@ impl Run<'_> {
         replay.reach(revision, feed, self.progress, io).await?;
         self.progress.stage(io, "comparing all keys once more");
         let comparison = self.compare(Comparison::of_revisions(), replay, feed, io).await?;
-        let keys = comparison.keys;
         let leases = leases::read(old, comparison.leased).await.map_err(of_old)?;
         let carried = access::carry(old, new).await;
         let without_password = carried.unwrap_or_else(|status| {
@@ -348,6 +348,8 @@ impl Run<'_> {
             let failure = Failure::new(Exit::ConditionFailed, MIGRATION, message);
             return Err(failure.hint("stop all that writes there, or leave out --no-alarms"));
         }
+        // Deletions went on after the comparison.
+        let keys = count_keys(new, revision).await?;
         self.progress.stage(io, "granting leases");
         self.enter(Phase::GrantLeases);
         let count = leases.len() as u64;
