@@ -163,7 +163,7 @@ fn revisions_in(windows: &[Window]) -> String {
     if spans.is_empty() {
         return "it has none yet".to_owned();
     }
-    format!("it has the revisions {}", spans.join(", "))
+    format!("it has the revisions {}, and earlier ones that were not compacted", spans.join(", "))
 }
 
 /// Makes, in the empty folder `place`, the state of a moment. The store is closed and on disk when this

@@ -146,7 +146,8 @@ fn not_begun(error: Error, consistency: ConsistencyArg) -> Failure {
 }
 
 /// The way on after a backup that has not arrived.
-const AGAIN: &str = "nothing is left of it; run the command again";
+const AGAIN: &str =
+    "nothing is left of it; run the command again, unless `kvorum status` tells that this node is damaged";
 
 fn spoiled(endpoint: &str, fault: &Fault) -> Failure {
     let hint = match fault {
