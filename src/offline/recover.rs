@@ -112,7 +112,12 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     let folder = chosen.data.root().display().to_string();
     lines.extend(all.iter().flat_map(Left::lines));
     lines.push(String::new());
-    lines.push(format!("The most advanced is {folder}."));
+    lines.push(match beyond.last().map(|last| last.log_id.index) {
+        Some(last) => {
+            format!("{folder} is taken, and all that can be read of the logs leads it on to entry {last}.")
+        }
+        None => format!("The most advanced is {folder}."),
+    });
     lines.extend(way.as_ref().map(|way| told(way, &others)));
     lines.extend(chosen.warnings(may_lack, beyond.last()));
     // An operator who has begun, or insists, can't start them as they were.
@@ -441,6 +446,10 @@ impl Left {
         }
         if let Some(damage) = holds.log.damage() {
             lines.push(format!("  its log is damaged ({damage})"));
+            lines.push(
+                "  the rest of it may hold writes that no other folder has, so do not leave it out"
+                    .to_owned(),
+            );
         }
         lines.extend(holds.state.damage().map(|damage| format!("  its state is damaged ({damage})")));
         if let Some(end) = belonging.catches_up_to {
@@ -460,8 +469,7 @@ impl Left {
         } else {
             "No acknowledged write is lost: the missing nodes could not confirm one alone."
         };
-        let added = beyond.map(|_| format!("All that can be read of the logs leads on to entry {last}."));
-        let mut lines: Vec<_> = added.into_iter().chain([loss.to_owned()]).collect();
+        let mut lines = vec![loss.to_owned()];
         if last > committed {
             let range = format!("{} to {last}", committed + 1);
             lines.push(format!("Entries {range} may never have been committed, and count all the same."));

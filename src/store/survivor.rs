@@ -128,7 +128,7 @@ impl Survivor {
             let looked = log.and_then(|log| survivor.look_into(&log));
             survivor.judge_log(looked)?;
         }
-        if survivor.memberships.is_empty() && survivor.state.damage().is_some() {
+        if survivor.memberships.is_empty() && survivor.state.damage().or(survivor.log.damage()).is_some() {
             let noted = Roster::stored(data).and_then(|roster| roster.into_membership(data.node_id()));
             survivor.memberships.extend(noted.map(|noted| noted.membership().clone()));
         }

@@ -369,6 +369,11 @@ async fn two_damaged_logs_lose_nothing_by_the_command_that_the_status_names() {
         "are no majority: stop all nodes and make a new cluster of their folders (`kvorum recover`)",
     )
     .await;
+    assert_eq!(cluster.node(1).terminate().await.0, Some(0));
+    let alone = format!("--data-dir={}", cluster.nodes[&1].data_dir().display());
+    let told = Cli::of(&cluster).ok(&["recover", &alone]).await;
+    assert!(told.contains("do not leave it out"), "{told}");
+    cluster.node(1).start().await;
     let mut words = vec!["recover".to_owned(), "--yes".to_owned(), "--json".to_owned()];
     for node in cluster.nodes.values_mut() {
         assert_eq!(node.terminate().await.0, Some(0));
@@ -380,4 +385,11 @@ async fn two_damaged_logs_lose_nothing_by_the_command_that_the_status_names() {
     let chosen = chosen.unwrap().id;
     cluster.node(chosen).start().await;
     cluster.assert_has_all(&acknowledged).await;
+    let former = if chosen == 1 { 2 } else { 1 };
+    cluster.node(former).start().await;
+    eventually("a former member does not advise another recovery", async || {
+        let told = cluster.http.get(cluster.addr(former), "/ready").await.text();
+        if told.contains("belong to another cluster") { Ok(()) } else { Err(told) }
+    })
+    .await;
 }

@@ -75,6 +75,8 @@ enum Standing {
     Unsound,
     /// Its log is damaged or was lost, so it does not vote either.
     Abstains,
+    /// It belongs to another cluster, as after a recovery.
+    Gone,
     Silent,
 }
 
@@ -182,7 +184,7 @@ impl Waiting {
             let Some(addr) = roster.addrs.get(&id) else { return (id, Standing::Silent) };
             let standing = match self.greet(id, addr).await {
                 Ok(known) if known.cluster_id.is_some() && known.cluster_id != self.cluster() => {
-                    Standing::Silent
+                    Standing::Gone
                 }
                 Ok(Introduction { holding: Some(holding), .. }) => Standing::Sound(holding),
                 Ok(Introduction { abstains: true, .. }) => Standing::Abstains,
@@ -206,13 +208,19 @@ fn holdings(node: NodeId, roster: &Roster, told: &[(NodeId, Standing)]) -> Resul
         |standing| told.iter().filter(|(_, it)| *it == standing).map(|(id, _)| *id).collect::<Vec<_>>();
     let (unsound, abstaining, silent) =
         (those(Standing::Unsound), those(Standing::Abstains), those(Standing::Silent));
+    let gone = those(Standing::Gone);
+    let silent = [silent, gone.clone()].concat();
     let holdings =
         told.iter().filter_map(|(_, it)| if let Standing::Sound(it) = it { Some(*it) } else { None });
     let holdings: Vec<_> = holdings.collect();
     let has_leader = holdings.iter().any(|it| it.leader.is_some_and(|leader| leader != node));
     let mut voting = roster.voters_besides(node);
     voting.retain(|id| !abstaining.contains(id));
-    if has_leader && holdings.iter().any(|it| it.members > roster.index) {
+    if !gone.is_empty() && !has_leader {
+        Err(format!(
+            "voters {gone:?} belong to another cluster. If that was recovered from this one, let this node join it with an empty data folder"
+        ))
+    } else if has_leader && holdings.iter().any(|it| it.members > roster.index) {
         Err("the members have changed since it heard of them last; if it stays so, move its data folder away and start it with an empty one".to_owned())
     } else if !has_leader && !is_majority(&roster.voters, &voting) {
         Err(format!(
