@@ -11,6 +11,9 @@ const QUOTED_LINES: usize = 12;
 /// The end of the last line of a process that becomes another one.
 const AGAIN: &str = "starting again";
 
+/// Part of the first line of a process that listens for signals.
+const FIRST: &str = "may be open";
+
 /// How a node's process ended by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum End {
@@ -28,7 +31,7 @@ impl Node {
     pub(super) fn judge(&self, status: ExitStatus, was_stopping: bool) -> End {
         let has_crashed = status.signal().is_some() || status.code() == Some(101);
         let failed = status.code() == Some(1);
-        let was_killed_by_it = status.signal() == Some(libc::SIGTERM) && !self.has_said_anything();
+        let was_killed_by_it = status.signal() == Some(libc::SIGTERM) && !self.listens_for_signals();
         if was_stopping && (status.success() || was_killed_by_it) {
             End::Stopped
         } else if !has_crashed && failed && self.last_line().contains("can't listen on") {
@@ -44,12 +47,12 @@ impl Node {
         }
     }
 
-    /// True if its process has logged anything since it was started or has started itself again: before,
-    /// it may not have come so far as to listen for signals.
-    fn has_said_anything(&self) -> bool {
+    /// True if its process has come so far since it was started, and has not begun to start itself again. Other threads
+    /// may still log then.
+    fn listens_for_signals(&self) -> bool {
         let log = self.log();
-        let last = log.lines().rev().find(|line| !line.starts_with("--- harness: it ended"));
-        last.is_some_and(|line| !line.starts_with("--- harness: start") && !line.ends_with(AGAIN))
+        let is_new = |line: &str| line.starts_with("--- harness: start") || line.ends_with(AGAIN);
+        log.lines().rev().take_while(|line| !is_new(line)).any(|line| line.contains(FIRST))
     }
 
     fn last_line(&self) -> String {
