@@ -190,6 +190,10 @@ impl Play {
 
     async fn replace(&mut self, rank: usize) -> Result<String, HarnessError> {
         let Some(old) = self.order.get(rank).copied() else { return Ok(String::new()) };
+        // It would be removed, and be waited for in the place of the other one for ever.
+        if self.cluster.is_replacing(old) {
+            return Ok(format!("node {old} was not replaced, as it had not taken its own place yet"));
+        }
         let new = self.cluster.replace(old, Way::AtOnce, Duration::ZERO)?;
         if let Some(slot) = self.order.get_mut(rank) {
             *slot = new;
