@@ -11,7 +11,7 @@ const QUOTED_LINES: usize = 12;
 /// The end of the last line of a process that becomes another one.
 const AGAIN: &str = "starting again";
 
-/// Part of the first line of a process that listens for signals.
+/// Part of the first line that a node logs.
 const FIRST: &str = "may be open";
 
 /// How a node's process ended by itself.
@@ -47,12 +47,16 @@ impl Node {
         }
     }
 
-    /// True if its process has come so far since it was started, and has not begun to start itself again. Other threads
-    /// may still log then.
+    /// True if its process has logged anything since it was started: before, it may not have come so far as to listen
+    /// for signals. Once it starts itself again only the first line of the new program counts, for threads of the old
+    /// one may still log.
     fn listens_for_signals(&self) -> bool {
         let log = self.log();
-        let is_new = |line: &str| line.starts_with("--- harness: start") || line.ends_with(AGAIN);
-        log.lines().rev().take_while(|line| !is_new(line)).any(|line| line.contains(FIRST))
+        let run = log.rsplit("--- harness: start").next().unwrap_or_default();
+        match run.rsplit_once(AGAIN) {
+            Some((_, since)) => since.contains(FIRST),
+            None => run.lines().skip(1).any(|line| !line.starts_with("---")),
+        }
     }
 
     fn last_line(&self) -> String {
