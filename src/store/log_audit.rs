@@ -90,7 +90,7 @@ pub(super) fn audit(dir: &Path, flushed: Option<Flushed>, synced: Option<u64>) -
     Err(StorageError::DamagedLog { path, at, why })
 }
 
-/// Is handed key and value of a put, or `None` where something can't be read.
+/// The receiver of puts: of key and value of each, and of `None` where something can't be read.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Option<(&[u8], &[u8])>);
 
 /// Hands on each put in the write-ahead log in `dir` that can be read, whatever is damaged before it, and that is not

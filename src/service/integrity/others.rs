@@ -2,10 +2,10 @@
 //!
 //! A majority that runs is not enough. The node may have confirmed entries that a voter which was behind then
 //! still lacks: without the node, only one copy may be left of what was acknowledged. So all other voters
-//! that have a log have to answer, be sound and a majority, and to have applied all that any of them had in its log a moment ago. An
-//! entry that was committed with this node's help was in one of these logs. They also have to know the
-//! members as the node does, for others may count by now, and to follow a leader, for only a leader lets the
-//! node in again.
+//! that have a log have to answer, be sound and a majority, and to have applied all that any of them had in
+//! its log a moment ago. An entry that was committed with this node's help was in one of these logs. They
+//! also have to know the members as the node does, for others may count by now, and to follow a leader, for
+//! only a leader lets the node in again.
 //!
 //! The answers hold for what the node had confirmed by then. So the last word is that of the next start, at
 //! which nothing of the node runs. A node that waits for that refuses everybody, and one that knows itself to
@@ -84,7 +84,7 @@ impl Waiting {
     /// The node that owns `data`, calls the others by `transport`, and proves that it knows `secret`.
     pub fn new(data: Arc<DataDir>, transport: Transport, secret: Option<&str>) -> Self {
         Self {
-            // Where users have to say who they are, members prove themselves by a key that is not at hand here.
+            // Members of a cluster with users prove themselves by a key, which is not at hand here.
             believes_anybody: secret.is_none() && lets_anybody_in(&data),
             data,
             transport,

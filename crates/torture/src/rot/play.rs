@@ -190,7 +190,7 @@ impl Play {
 
     async fn replace(&mut self, rank: usize) -> Result<String, HarnessError> {
         let Some(old) = self.order.get(rank).copied() else { return Ok(String::new()) };
-        // It would be removed, and be waited for in the place of the other one for ever.
+        // A node that still joins would be removed, and its own replacement would never end.
         if self.cluster.is_replacing(old) {
             return Ok(format!("node {old} was not replaced, as it had not taken its own place yet"));
         }
