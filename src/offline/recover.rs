@@ -251,12 +251,14 @@ impl<'a> Plan<'a> {
     /// The plan for the folder that has the most. If no way leads to its state, that for one with a whole state from
     /// which the logs lead as far.
     fn best(all: &'a [Left]) -> Result<Self, Failure> {
-        let (most, is_damaged) = (choose(all)?, |left: &Left| left.holds.log.damage().is_some());
-        let failure = match most.way(&most.others_of(all)) {
-            Ok(way) if all.iter().any(is_damaged) => {
-                return Ok(Self { chosen: most, way, beyond: most.beyond_log(&most.others_of(all))? });
+        let most = choose(all)?;
+        let others = most.others_of(all);
+        let failure = match most.way(&others) {
+            Ok(way) => {
+                let has_remains = all.iter().any(|left| left.holds.log.damage().is_some());
+                let beyond = if has_remains { most.beyond_log(&others)? } else { Vec::new() };
+                return Ok(Self { chosen: most, way, beyond });
             }
-            Ok(way) => return Ok(Self { chosen: most, way, beyond: Vec::new() }),
             Err(failure) => failure,
         };
         for chosen in all.iter().filter(|left| left.holds.state == Part::Whole) {
