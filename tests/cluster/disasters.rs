@@ -200,7 +200,10 @@ async fn a_slip_is_undone_while_the_cluster_goes_on_and_an_archive_gives_any_mom
     let acknowledged = write_some(&cluster).await;
     let written = cluster.settle().await.revision;
     until_archived(&cluster, archive.path(), written).await;
-    put(&cluster, "config/mode", "green").await;
+    // The manual shows several parts of the log, and a fast machine would leave one or none.
+    for mode in ["blue", "green"] {
+        until_archived(&cluster, archive.path(), put(&cluster, "config/mode", mode).await).await;
+    }
     let good = put(&cluster, "config/port", "8080").await;
     let time = format!("@{}", time_of(&cluster, good).await);
 
