@@ -26,6 +26,8 @@ use super::value::LazyRecord;
 const ENTRY_BYTES: usize = 200;
 /// The bytes that there is a place for.
 const PLACE_BYTES: usize = 320;
+/// Places are made at the start, whether or not they are ever used. These take 128 MiB.
+const MAX_PLACES: usize = 8 << 20;
 /// Keys and values that are longer together are not held: a search costs little beside a copy.
 const MAX_BYTES: usize = 2 * APART_BYTES;
 
@@ -62,7 +64,7 @@ impl Known {
 impl Newest {
     /// Holds `bytes` at most.
     pub(super) fn new(bytes: usize) -> Self {
-        let places = (0..bytes / PLACE_BYTES).map(|_| Place::default()).collect();
+        let places = (0..MAX_PLACES.min(bytes / PLACE_BYTES)).map(|_| Place::default()).collect();
         Self { places, most_bytes: bytes, turn: Mutex::default() }
     }
 
@@ -141,6 +143,11 @@ mod tests {
         note(&newest, "k", Some(new));
         note(&newest, "k", Some(large));
         assert_eq!(newest.get(b"k"), None);
+    }
+
+    #[test]
+    fn a_terabyte_of_cache_takes_little_memory_at_the_start() {
+        assert_eq!(size_of_val(&*Newest::new(1 << 40).places), 128 << 20);
     }
 
     #[test]
