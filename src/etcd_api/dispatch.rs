@@ -1,59 +1,45 @@
-//! Finds the service that carries a call out.
-//!
-//! Calls for keys are nearly all that a busy node answers, so their service is asked directly;
-//! the way through the router costs them as much as decoding does. Its answers must not
-//! depend on the way.
+//! Finds the service that carries a call out, by the first part of the call's path.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper::{Request, Response};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::service::Routes;
+use tonic::server::NamedService;
 
 use super::Answer;
 
-/// All services. Cheap to clone.
-#[derive(Clone)]
+type CarryOut = Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>;
+
+/// All services. They are looked at in the order in which they were added, so the busiest comes
+/// first. Cheap to clone.
+#[derive(Clone, Default)]
 pub struct Dispatch {
-    direct: Option<Direct>,
-    others: Routes,
-}
-
-/// A service that is asked directly. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct Direct {
-    name: &'static str,
-    carry_out: Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>,
-}
-
-impl Direct {
-    /// The service called `name`; `carry_out` is given the calls of it.
-    pub(super) fn new(
-        name: &'static str,
-        carry_out: impl Fn(Request<Body>) -> Answer + Send + Sync + 'static,
-    ) -> Self {
-        Self { name, carry_out: Arc::new(carry_out) }
-    }
+    services: Arc<Vec<(&'static str, CarryOut)>>,
 }
 
 impl Dispatch {
-    /// Hands the calls of `direct` to it, and all others to `others`.
-    pub(super) fn with(direct: Direct, others: Routes) -> Self {
-        Self { direct: Some(direct), others }
+    /// The same with one more service, which must always be ready, as generated ones are.
+    pub(super) fn with<S>(self, service: S) -> Self
+    where
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
+        S: NamedService + Clone + Send + Sync + 'static,
+    {
+        self.with_named(S::NAME, move |call| service.clone().call(call))
     }
 
-    /// The same with what `more` adds to the others.
-    pub(super) fn and(self, more: impl FnOnce(Routes) -> Routes) -> Self {
-        Self { others: more(self.others), ..self }
-    }
-}
-
-impl From<Routes> for Dispatch {
-    fn from(others: Routes) -> Self {
-        Self { direct: None, others }
+    /// The same with a function that is given the calls of the service `name`.
+    pub(super) fn with_named(
+        mut self,
+        name: &'static str,
+        carry_out: impl Fn(Request<Body>) -> Answer + Send + Sync + 'static,
+    ) -> Self {
+        Arc::make_mut(&mut self.services).push((name, Arc::new(carry_out)));
+        self
     }
 }
 
@@ -63,34 +49,35 @@ impl Service<Request<Body>> for Dispatch {
     type Future = Answer;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // As services and router are: always.
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer {
-        let service = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
-        match (&self.direct, service) {
-            (Some(direct), Some((name, _))) if name == direct.name => (direct.carry_out)(request),
-            _ => Box::pin(self.others.call(request)),
+        let parts = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
+        let found = parts.and_then(|(asked, _)| self.services.iter().find(|(name, _)| *name == asked));
+        match found {
+            Some((_, carry_out)) => carry_out(request),
+            None => Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::ready;
-
-    use tonic::{Code, Status};
+    use tonic::Code;
 
     use super::*;
 
     #[tokio::test]
-    async fn calls_of_the_service_reach_it_and_all_others_the_router() {
-        let busy = |_| -> Answer { Box::pin(ready(Ok(Status::data_loss("the busy one").into_http()))) };
-        let mut dispatch = Dispatch::with(Direct::new("some.Busy", busy), Routes::default());
+    async fn a_call_reaches_the_service_that_its_path_names_or_none() {
+        let says = |code| move |_| -> Answer { Box::pin(ready(Ok(Status::new(code, "").into_http()))) };
+        let mut dispatch = Dispatch::default()
+            .with_named("some.Busy", says(Code::DataLoss))
+            .with_named("some.Idle", says(Code::Aborted));
         for (path, code) in [
             ("/some.Busy/Call", Code::DataLoss),
             ("/some.Busy/Another", Code::DataLoss),
+            ("/some.Idle/Call", Code::Aborted),
             ("/some.Busy", Code::Unimplemented),
             ("/some.Busier/Call", Code::Unimplemented),
             ("/other.Busy/some.Busy/", Code::Unimplemented),

@@ -53,7 +53,6 @@ use tonic::transport::server::TcpConnectInfo;
 
 use arriving::{Arriving, CallBytes};
 use connection::Connection;
-use dispatch::Direct;
 pub use dispatch::Dispatch;
 pub use door::Door;
 use gate::{Bounds, Gate, caller_at};
@@ -125,13 +124,10 @@ impl EtcdApi {
     /// Serves `services`, and beside them health checks by the node's `condition`, and reflection.
     pub fn new(services: Dispatch, condition: Arc<dyn Condition>, options: EtcdOptions) -> Self {
         let (v1, v1alpha) = (reflection(), reflection());
-        let services = services.and(|others| {
-            others
-                .add_service(Health::server(Arc::clone(&condition)))
-                .add_service(v1.build_v1().expect("the descriptors were compiled with this crate"))
-                .add_service(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"))
-                .prepare()
-        });
+        let services = services
+            .with(Health::server(Arc::clone(&condition)))
+            .with(v1.build_v1().expect("the descriptors were compiled with this crate"))
+            .with(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"));
         let bounds = Bounds {
             max_inflight: options.max_inflight_requests,
             max_message_bytes: max_message_bytes(options.max_request_bytes),

@@ -38,9 +38,8 @@ use kvorum_etcd_proto::{LARGE_BYTES, Large, unary};
 use tonic::Response;
 use tonic::codegen::Service as _;
 use tonic::server::NamedService as _;
-use tonic::service::Routes;
 
-use super::{Direct, Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
+use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
 use crate::inflight::AnswerBytes;
 
 /// The answer `message`, which goes on counting the `bytes` that it was made of: the gate takes
@@ -73,15 +72,14 @@ pub fn all(context: &Arc<Context>) -> Dispatch {
     let lock = LockServer::new(lock).max_decoding_message_size(limit);
     let election = election::ElectionService::new(Arc::clone(context));
     let election = ElectionServer::new(election).max_decoding_message_size(limit);
-    let routes = Routes::new(watch::InParts(watch)).add_service(lease).add_service(lock);
-    let routes = routes.add_service(election).add_service(cluster);
-    Dispatch::with(keys(kv, limit), routes.add_service(maintenance).add_service(auth))
+    let busiest = keys(kv, limit).with(watch::InParts(watch)).with(lease);
+    busiest.with(lock).with(election).with(cluster).with(maintenance).with(auth)
 }
 
 /// The service of keys, whose short calls are carried out the short way.
-fn keys(service: Arc<kv::KvService>, limit: usize) -> Direct {
+fn keys(service: Arc<kv::KvService>, limit: usize) -> Dispatch {
     let general = KvServer::from_arc(Arc::clone(&service)).max_decoding_message_size(limit);
-    Direct::new(KvServer::<kv::KvService>::NAME, move |call| {
+    Dispatch::default().with_named(KvServer::<kv::KvService>::NAME, move |call| {
         if !unary::is_plain(call.headers()) {
             return general.clone().call(call);
         }

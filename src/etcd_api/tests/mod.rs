@@ -23,7 +23,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 
 use self::services::{Locks, Watches};
@@ -118,10 +117,10 @@ impl Fixture {
     fn with(limits: EtcdOptions, options: ServerOptions) -> Self {
         let node = Arc::new(Node::sound());
         let max_message_bytes = max_message_bytes(limits.max_request_bytes);
-        let services = Routes::new(LockServer::new(Locks).max_decoding_message_size(max_message_bytes))
-            .add_service(WatchServer::new(Watches));
+        let locks = LockServer::new(Locks).max_decoding_message_size(max_message_bytes);
+        let services = Dispatch::default().with(locks).with(WatchServer::new(Watches));
         let condition: Arc<dyn Condition> = Arc::<Node>::clone(&node);
-        let api = EtcdApi::new(services.into(), condition, limits);
+        let api = EtcdApi::new(services, condition, limits);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let server = GrpcServer::start(listener, api.clone(), options, &Handle::current()).unwrap();
         Self { server, api, node }

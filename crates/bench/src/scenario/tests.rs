@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
+use tower::Service as _;
 
 use super::{Scenario, ScenarioError};
 use crate::plan::Plan;
@@ -255,11 +256,15 @@ async fn serve(fault: Fault) -> (Arc<Fake>, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = Server(Arc::clone(&fake));
-    let services = tonic::transport::Server::builder()
-        .add_service(KvServer::new(server.clone()))
-        .add_service(WatchServer::new(server.clone()))
-        .add_service(LeaseServer::new(server));
-    tokio::spawn(services.serve_with_incoming(TcpListenerStream::new(listener)));
+    let services = tower::service_fn(move |call: http::Request<tonic::body::Body>| {
+        match call.uri().path().split('/').nth(1) {
+            Some("etcdserverpb.KV") => KvServer::new(server.clone()).call(call),
+            Some("etcdserverpb.Watch") => WatchServer::new(server.clone()).call(call),
+            _ => LeaseServer::new(server.clone()).call(call),
+        }
+    });
+    let connections = TcpListenerStream::new(listener);
+    tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(services, connections));
     (fake, addr)
 }
 

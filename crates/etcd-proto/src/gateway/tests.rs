@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tonic::body::Body;
-use tonic::service::Routes;
+use tonic::codegen::{BoxFuture, Service};
 use tonic::{Code, Status, Streaming};
 
 use super::*;
@@ -179,11 +179,27 @@ const LIMITS: GatewayLimits = GatewayLimits {
     body_patience: Duration::from_millis(50),
 };
 
-fn gateway() -> Gateway<Routes> {
-    let routes = Routes::new(KvServer::new(Echo))
-        .add_service(WatchServer::new(Echo))
-        .add_service(MaintenanceServer::new(Echo));
-    Gateway::new(routes, LIMITS)
+impl Service<Request<Body>> for Echo {
+    type Response = http::Response<Body>;
+    type Error = std::convert::Infallible;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Self::Error>> {
+        Ok(()).into()
+    }
+
+    /// Each of these answers that it has no such method, if the path is another service's.
+    fn call(&mut self, call: Request<Body>) -> Self::Future {
+        match call.uri().path().split('/').nth(1) {
+            Some("etcdserverpb.KV") => KvServer::new(Echo).call(call),
+            Some("etcdserverpb.Watch") => WatchServer::new(Echo).call(call),
+            _ => MaintenanceServer::new(Echo).call(call),
+        }
+    }
+}
+
+fn gateway() -> Gateway<Echo> {
+    Gateway::new(Echo, LIMITS)
 }
 
 fn post(path: &str, body: &str) -> Request<Full<Bytes>> {
