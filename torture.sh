@@ -28,7 +28,7 @@ require_cargo
 
 if [[ ${1:-} == mutants ]]; then
     shift
-    # The planted bugs are features, and features select what `kvorum` means: the binary
+    # The planted bugs are a feature, and features select what `kvorum` means: the binary
     # that has them is put aside, and the one for users is made again.
     build "${FAULTS[@]}" --features kvorum/mutants
     cp "$KVORUM_BIN" "$MUTANTS.new"

@@ -1,10 +1,9 @@
 //! Bugs that are planted on purpose, to show that the fault tests would find them.
 //!
-//! Each is a feature of its own (`mutant-…`), which exists only for that test: without
-//! it, the compiler removes the bug. A build may have several; the variable
-//! `KVORUM_MUTANT` then names the one that is awake, and without it none is. A build for
-//! users must never have one of these features, and a node with a mutant awake says so
-//! when it starts.
+//! They are compiled into this crate's own tests, and into a build with the feature `mutants`;
+//! otherwise the compiler removes them. The variable `KVORUM_MUTANT` names the one that is awake,
+//! and without it none is. A build for users must never have that feature, and a node with a
+//! mutant awake says so when it starts.
 
 use std::sync::OnceLock;
 
@@ -57,7 +56,7 @@ impl Mutant {
         Self::VoteAfterLoss,
     ];
 
-    /// Its name in `KVORUM_MUTANT` and, after `mutant-`, of its feature.
+    /// Its name in `KVORUM_MUTANT`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::AcknowledgeUnsynced => "acknowledge-unsynced",
@@ -75,27 +74,10 @@ impl Mutant {
         }
     }
 
-    const fn is_built(self) -> bool {
-        match self {
-            Self::AcknowledgeUnsynced => cfg!(feature = "mutant-acknowledge-unsynced"),
-            Self::ReadWithoutIndex => cfg!(feature = "mutant-read-without-index"),
-            Self::LeaderRestore => cfg!(feature = "mutant-leader-restore"),
-            Self::ApplyTwice => cfg!(feature = "mutant-apply-twice"),
-            Self::ForgetVote => cfg!(feature = "mutant-forget-vote"),
-            Self::WatchGap => cfg!(feature = "mutant-watch-gap"),
-            Self::TornInstall => cfg!(feature = "mutant-torn-install"),
-            Self::DeposedLessor => cfg!(feature = "mutant-deposed-lessor"),
-            Self::UncheckedTxn => cfg!(feature = "mutant-unchecked-txn"),
-            Self::ArchiveGap => cfg!(feature = "mutant-archive-gap"),
-            Self::TakeOverUnread => cfg!(feature = "mutant-take-over-unread"),
-            Self::VoteAfterLoss => cfg!(feature = "mutant-vote-after-loss"),
-        }
-    }
-
     /// Whether the bug is there.
     #[inline]
     pub fn is_awake(self) -> bool {
-        self.is_built() && awake() == Some(self)
+        cfg!(any(test, feature = "mutants")) && awake() == Some(self)
     }
 }
 
@@ -119,9 +101,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_without_the_features_has_no_mutant() {
-        let built = Mutant::ALL.into_iter().filter(|mutant| mutant.is_built()).count();
-        assert_eq!(built, 0, "the suite is run on what users get");
-        assert!(Mutant::ALL.into_iter().all(|mutant| !mutant.is_awake()));
+    fn each_mutant_has_a_test_that_is_to_catch_it() {
+        let lines = include_str!("../tests/mutants.txt").lines().filter(|line| !line.starts_with('#'));
+        let named: Vec<_> = lines.filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(named, Mutant::ALL.map(Mutant::name));
     }
 }

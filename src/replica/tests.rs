@@ -47,6 +47,33 @@ fn a_caller_that_waits_for_a_leader_is_told_that_raft_has_stopped() {
 }
 
 #[test]
+fn a_leader_that_restarts_leads_in_a_new_term() {
+    let folder = tempfile::tempdir().unwrap();
+    let kept = |config: &mut Config| config.data_dir = folder.path().join("data");
+    let first = Node::start_alone(NOWHERE, kept);
+    let term = first.replica.service.status().term;
+    first.run(first.replica.raft.shutdown()).unwrap();
+    drop(first);
+    let again = Node::start(NOWHERE, kept);
+    again.run(again.anyone().write(Command::put("k", "v"))).unwrap();
+    assert!(again.replica.service.status().term > term);
+}
+
+#[test]
+fn a_node_without_a_majority_serves_local_reads_alone() {
+    let node = Node::start(NOWHERE, |_| {});
+    let members = [1, 2].map(|id| (id, crate::Member { addr: NOWHERE.to_string() }));
+    node.run(node.replica.raft.initialize(std::collections::BTreeMap::from(members))).unwrap();
+    let caller = node.anyone().within(Duration::from_millis(300));
+    let all = || RangeRequest::of(KeyRange::all());
+    for consistency in [Consistency::Linearizable, Consistency::Lease] {
+        let read = node.run(caller.read(all(), consistency));
+        assert!(matches!(read, Err(Error::Unavailable { .. } | Error::ReadTimeout(_))), "{read:?}");
+    }
+    node.run(node.anyone().read(all(), Consistency::Local)).unwrap();
+}
+
+#[test]
 fn idempotency_keys_grow_old_by_no_wall_clock() {
     let node = alone();
     let caller = node.anyone();

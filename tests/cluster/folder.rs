@@ -35,6 +35,17 @@ async fn a_folder_in_use_or_of_another_node_is_refused_and_unharmed() {
     assert_eq!(cluster.get(1, "k", "linearizable").await.as_deref(), Some("v"));
 }
 
+#[test]
+fn the_server_has_no_planted_bug_to_wake() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(binary());
+    command.args(["serve", "--id", "1", "--http-addr", &free_addr(), "--data-dir"]).arg(file.path());
+    // It would say so before it finds that this is no folder.
+    let output = command.env("KVORUM_MUTANT", "forget-vote").output().unwrap();
+    assert_refused(&output, file.path().to_str().unwrap());
+    assert!(!String::from_utf8_lossy(&output.stderr).contains("PLANTED BUG"));
+}
+
 /// As when the log's own disk is not mounted: the node must not take its place with an empty log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_without_its_log_is_refused_and_good_again_with_it() {

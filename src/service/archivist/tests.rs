@@ -159,8 +159,12 @@ fn leaders_that_take_turns_and_a_target_that_was_away_leave_one_chain() {
         write(&node, value);
         one.turn().unwrap();
     }
-    write(&node, "d");
+    // The first part of a new leader has more than one entry, of which it could leave one out.
+    for value in ["d", "dd"] {
+        write(&node, value);
+    }
     other.turn().unwrap();
+    chain_of(&node, &other.archive);
     write(&node, "e");
     // It does not know yet that somebody else has gone on, and need not: both have the same log.
     one.turn().unwrap();

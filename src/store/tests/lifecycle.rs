@@ -22,6 +22,16 @@ async fn everything_survives_a_restart() {
 }
 
 #[tokio::test]
+async fn each_command_takes_one_revision_before_a_restart_and_after_it() {
+    let mut node = Node::new();
+    for (index, revision) in [(1, 2), (2, 3)] {
+        apply(&node.store, [normal(index, &Command::put("k", "v"))]).await;
+        assert_eq!(node.hash().0, revision);
+        node = node.restart();
+    }
+}
+
+#[tokio::test]
 async fn an_empty_state_knows_nothing_and_stays_so() {
     let node = Node::new().restart();
     assert_eq!(node.store.applied_log_id(), None);

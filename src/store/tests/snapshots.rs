@@ -5,6 +5,8 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use tokio::task::JoinHandle;
+
 use super::*;
 
 /// A snapshot of the made-up log up to `last`, and the node that keeps it.
@@ -257,12 +259,10 @@ async fn readers_see_one_state_or_the_other_while_it_is_replaced() {
                     let at = known.iter().position(|state| *state == (revision, hash)).unwrap();
                     assert!(at >= seen, "the state went back");
                     seen = at;
-                    if at > 0 {
-                        assert!(
-                            applied <= Some(log_id(ENDS[at])),
-                            "what is applied is said before it can be read"
-                        );
-                    }
+                    assert!(
+                        applied <= Some(log_id(ENDS[at])),
+                        "what is applied is said before it can be read"
+                    );
                     let oldest = store.compacted_revision().max(2);
                     let changes = store.changes(oldest, usize::MAX).unwrap();
                     assert_eq!(changes.last().map_or(1, |change| change.main), revision);
@@ -273,7 +273,8 @@ async fn readers_see_one_state_or_the_other_while_it_is_replaced() {
         .collect();
     for (_, built) in &sources {
         let before = reads.load(Ordering::Relaxed);
-        while reads.load(Ordering::Relaxed) < before + 4 {
+        // A reader that has ended has found something, and its panic is met below.
+        while reads.load(Ordering::Relaxed) < before + 4 && !readers.iter().any(JoinHandle::is_finished) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         node.install(built.clone()).await.unwrap();
