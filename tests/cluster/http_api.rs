@@ -1,12 +1,9 @@
 //! Transactions, batches, leases and compaction over HTTP, through any node.
 
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::http::Answer;
-use crate::support::{POLL, eventually};
 
 async fn post(cluster: &TestCluster, through: u64, path: &str, body: &Value) -> Answer {
     cluster.http.post(cluster.addr(through), path, body).await
@@ -96,38 +93,31 @@ async fn a_batch_of_a_thousand_operations_is_carried_out_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_lives_as_long_as_it_is_kept_alive_and_then_takes_its_keys_along() {
+async fn a_lease_is_the_same_on_every_node_and_takes_its_keys_along() {
     let cluster = Builder::new().form(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.other_than(leader);
-    let granted = post(&cluster, follower, "/v1/leases", &json!({"ttl": 4})).await;
+    let granted = post(&cluster, follower, "/v1/leases", &json!({"ttl": 600})).await;
     let lease = granted.json();
-    assert_eq!((granted.status, &lease["ttl"]), (201, &json!(4)));
+    assert_eq!((granted.status, &lease["ttl"]), (201, &json!(600)));
     let id = lease["id"].as_i64().unwrap();
     assert!((1..1 << 53).contains(&id), "{id} is exact in every reader of JSON");
     let txn = json!({"then": [{"put": {"key": "leased", "value": "v", "lease": id}}]});
     post(&cluster, leader, "/v1/txn", &txn).await.ok();
 
     let path = format!("/v1/leases/{id}");
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(6) {
-        let kept = post(&cluster, follower, &format!("{path}/keep-alive"), &json!({})).await.ok().json();
-        assert_eq!((&kept["id"], &kept["ttl"]), (&json!(id), &json!(4)));
-        tokio::time::sleep(5 * POLL).await;
-    }
+    let kept = post(&cluster, follower, &format!("{path}/keep-alive"), &json!({})).await.ok().json();
+    assert_eq!((&kept["id"], &kept["ttl"]), (&json!(id), &json!(600)));
     for from in cluster.ids() {
         let known = cluster.http.get(cluster.addr(from), &format!("{path}?keys=true")).await.ok().json();
-        assert_eq!((&known["granted_ttl"], &known["keys"]), (&json!(4), &json!([{"key": "leased"}])));
+        assert_eq!((&known["granted_ttl"], &known["keys"]), (&json!(600), &json!([{"key": "leased"}])));
         let all = cluster.http.get(cluster.addr(from), "/v1/leases").await.ok().json();
         assert_eq!(all["leases"], json!([id]));
         assert_eq!(read(&cluster, from, "leased").await, "v");
     }
 
-    eventually("the lease has expired", async || {
-        let known = cluster.http.get(cluster.addr(follower), &path).await;
-        if known.status == 404 { Ok(()) } else { Err(known.text()) }
-    })
-    .await;
+    // That renewals put its end off, and that it ends by itself, is shown in `leases.rs`.
+    cluster.http.call("DELETE", cluster.addr(follower), &path, &[], "").await.ok();
     cluster.http.get(cluster.addr(leader), &path).await.error(404, "lease_not_found");
     for from in cluster.ids() {
         assert_eq!(cluster.get(from, "leased", "linearizable").await, None);

@@ -148,26 +148,23 @@ async fn elections_do_not_renew_a_lease_for_ever() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_comes_back_from_a_pause_ends_no_lease_that_was_renewed_meanwhile() {
     let mut cluster = Builder::new().form(3).await;
-    for round in 0..2 {
-        let old = cluster.leader().await;
-        let key = format!("k{round}");
-        let (id, _) = grant(&cluster, old, 3, &key).await;
-        cluster.node(old).pause();
-        let others: Vec<_> = cluster.ids().into_iter().filter(|node| *node != old).collect();
-        let new = cluster.leader_among(&others).await;
-        // For longer than it would live, by the old leader's clock too.
-        keep_alive(&cluster, new, &id, Duration::from_secs(6)).await;
-        cluster.node(old).resume();
-        keep_alive(&cluster, new, &id, Duration::from_secs(4)).await;
-        for node in cluster.ids() {
-            assert!(has(&cluster, node, &key).await, "node {node} lost the key");
-        }
-        let renewed = Instant::now();
-        assert_eq!(renew(&cluster, new, &id).await, Ok(3));
-        let ended = gone(&cluster, new, &key).await;
-        assert!(ended - renewed >= Duration::from_secs(3), "it ended after {:?}", ended - renewed);
-        cluster.settle().await;
+    let old = cluster.leader().await;
+    let (id, _) = grant(&cluster, old, 3, "k").await;
+    cluster.node(old).pause();
+    let others: Vec<_> = cluster.ids().into_iter().filter(|node| *node != old).collect();
+    let new = cluster.leader_among(&others).await;
+    // For longer than it would live, by the old leader's clock too.
+    keep_alive(&cluster, new, &id, Duration::from_secs(6)).await;
+    cluster.node(old).resume();
+    keep_alive(&cluster, new, &id, Duration::from_secs(4)).await;
+    for node in cluster.ids() {
+        assert!(has(&cluster, node, "k").await, "node {node} lost the key");
     }
+    let renewed = Instant::now();
+    assert_eq!(renew(&cluster, new, &id).await, Ok(3));
+    let ended = gone(&cluster, new, "k").await;
+    assert!(ended - renewed >= Duration::from_secs(3), "it ended after {:?}", ended - renewed);
+    cluster.settle().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -225,7 +225,7 @@ async fn adding_a_slow_learner_answers_at_the_time_limit_and_goes_on() {
     let mut cluster = Builder::new()
         .options(|options| {
             options.learner_catch_up_timeout_ms = Some(500);
-            options.snapshot_rate_bytes_per_second = Some("64KiB".parse().unwrap());
+            options.snapshot_rate_bytes_per_second = Some("160KiB".parse().unwrap());
         })
         .form(1)
         .await;

@@ -11,6 +11,10 @@ use tokio::task::JoinHandle;
 use super::http::Http;
 use super::{PATIENCE, POLL, eventually};
 
+/// A writer's pause after a write. Without one, a load takes all of the processor that it gets, and
+/// leaves as many keys to be compared.
+const PACE: Duration = Duration::from_millis(4);
+
 /// A write that the cluster acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Acknowledged {
@@ -86,6 +90,7 @@ async fn write(
                 let revision = answer.json()["revision"].as_i64().unwrap();
                 acknowledged.insert(key, Acknowledged { value, revision });
                 count.fetch_add(1, Ordering::Relaxed);
+                tokio::time::sleep(PACE).await;
             }
             Ok(_) | Err(_) => {
                 at += 1;
