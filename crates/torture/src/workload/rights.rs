@@ -228,10 +228,10 @@ impl<H: Host> Hosting<H> {
         let from = self.now();
         let written = self.write(&prefix).await;
         self.pause(50, 1_000).await;
-        self.compare(&written).await;
-        let (until, written) = (self.now(), written.into_iter().map(|(_, value)| value).collect());
-        // One that may be given once more forbids nothing.
+        // One that may be given once more, by an attempt that is still on its way, forbids nothing.
         if is_given {
+            self.compare(&written).await;
+            let (until, written) = (self.now(), written.into_iter().map(|(_, value)| value).collect());
             self.bans.push(Ban { prefix: prefix.clone(), from, until, written });
         }
 
