@@ -1,286 +1,283 @@
 #!/usr/bin/env bash
 # From a fresh Debian or Ubuntu machine to a green suite.
 #
-#   ./test.sh            everything below
-#   ./test.sh checks     format, lints, documentation
-#   ./test.sh unit       the tests of every package
-#   ./test.sh cluster    the cluster scenario against real processes
-#   ./test.sh etcd       etcd's clients, and etcd itself beside Kvorum
-#   ./test.sh monitoring  Prometheus reads a cluster and evaluates the alerts and the dashboard
-#   ./test.sh archive    continuous backups on an S3 server, and restores out of them
-#   ./test.sh console    the console in a browser
-#   ./test.sh packages   the Debian package, and the forms of all that containers are started by
-#   ./test.sh torture    four minutes of faults, with a fixed seed and with a random one, and two of flipped bits
-#   ./test.sh simulate   simulated clusters, some seeds fixed and some new
+#   ./test.sh                 the short suite: checks, unit, nodes, cluster, mutants
+#   ./test.sh more            all other parts
+#   ./test.sh of FILE [NAME]  the tests that belong to a file of Rust, or those of them that have NAME in theirs
+#   ./test.sh PART            one part:
 #
-# A step that fails does not hide the next one. The last line counts the steps; a
-# part of the scenario that was not reached counts as failed. Arguments after `etcd`
-# are given to tests/etcd/run.sh.
+#     checks      format and lints
+#     unit        the tests of every package
+#     nodes       the tests in tests/cluster, of real nodes that are killed, frozen and cut off
+#     cluster     the scenario: three real processes, driven with curl
+#     mutants     each planted bug makes a test of the short suite fail
+#
+#     documents   the documentation of the code, its examples, and that the fuzz targets compile
+#     torture     four minutes of faults, with a fixed seed and with a random one, and two of flipped bits
+#     simulate    simulated clusters, some seeds fixed and some new
+#     etcd        etcd's clients, and etcd itself beside Kvorum; further arguments are for tests/etcd/run.sh
+#     monitoring  Prometheus reads a cluster and evaluates the alerts and the dashboard
+#     archive     continuous backups on an S3 server, and restores out of them
+#     console     the console in a browser
+#     packages    the Debian package, and the forms of all that containers are started by
+#
+# A step prints a line as it begins and ends, and all of its output if it fails or if VERBOSE is set. The last
+# line counts the steps; a part of the scenario that was not reached counts as failed.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
+# shellcheck source=scripts/steps.sh
+source "$ROOT/scripts/steps.sh"
 
-passed=0
-failed=0
-summary=()
+MORE='`./test.sh more` does the rest, in about twenty minutes on two cores:
+the torture, the simulation, the clients of etcd, the console in a browser, Prometheus, backups on S3,
+the packages, the documentation and the fuzz targets.'
 
-# Records how a step ended: record NAME SECONDS ok|FAILED
-record() {
-    if [[ $3 == ok ]]; then passed=$((passed + 1)); else failed=$((failed + 1)); fi
-    summary+=("$(printf '%-6s %5ss  %s' "$3" "$2" "$1")")
+# Most tests wait for a disk or for a timer, so more of them run at once than there are cores.
+THREADS=$((4 * $(nproc)))
+
+# The programs with tests, a line for each: package's folder, target's kind, its name, program.
+PROGRAMS=$STEPS_WORK/programs
+# The server for users. It is a copy, so that nothing that is built meanwhile replaces it, and so that
+# an older one can't stand in for one that does not build.
+BINARY=$STEPS_WORK/bin/kvorum
+
+# ---- what is compiled ----
+
+server() {
+    step 'build of the server' build_and_keep SERVER kvorum
 }
 
-# Runs a command as a step; what it prints is shown as it comes.
-step() {
-    local name=$1 started=$SECONDS verdict=ok
-    shift
-    say "== $name"
-    "$@" >&2 || verdict=FAILED
-    record "$name" $((SECONDS - started)) "$verdict"
-    [[ $verdict == ok ]]
+server_and_torture() {
+    step 'build of the server and the torture' build_and_keep FAULTS kvorum{,-torture} libkvorum_torture_preload.so
 }
+
+# build_and_keep SELECTION FILE...
+build_and_keep() {
+    local -n packages=$1
+    (build "${packages[@]}") && (cd "$CARGO_TARGET_DIR/release" && install -D -t "${BINARY%/*}" "${@:2}")
+}
+
+tests() {
+    step 'build of the tests' build_tests
+}
+
+build_tests() {
+    "$ROOT/scripts/rocksdb.sh" >/dev/null &&
+        quick build --workspace --all-targets --message-format json-render-diagnostics |
+        jq -r 'select(.profile.test and .executable)
+            | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' >"$PROGRAMS"
+}
+
+# run_tests NAME KIND [ARGUMENT...]: the tests of one target, in its package's folder as cargo runs them.
+run_tests() {
+    local folder kind name program
+    while IFS=$'\t' read -r -u 3 folder kind name program; do
+        [[ $name == "$1" && $kind == "$2" ]] || continue
+        (cd "$folder" && exec "$program" --quiet --test-threads "$THREADS" "${@:3}")
+        return
+    done 3<"$PROGRAMS"
+    say "the tests of $1 were not built"
+    return 1
+}
+
+# Prints a folder for the server's own tests: one in memory, if there are 4 GiB. They open thousands of
+# databases and only act out a loss of power, so a disk would double their time and show nothing more.
+scratch() {
+    local free
+    free=$(df --output=avail /dev/shm 2>/dev/null | tail -n 1) || free=0
+    if [[ -w /dev/shm ]] && ((free >= 4 << 20)); then echo /dev/shm; else echo "${TMPDIR:-/tmp}"; fi
+}
+
+# ---- the short suite ----
 
 checks() {
-    step 'format' cargo fmt --all --check || true
-    step 'lints' cargo clippy "${CHECKED[@]}" --all-targets --quiet -- -D warnings || true
-    # Only rustdoc reads its flags, so no dependency is compiled again for them.
-    step 'documentation' env RUSTDOCFLAGS='-D warnings' cargo doc "${CHECKED[@]}" --no-deps --quiet || true
-    # A workspace of its own, which nothing else compiles.
-    step 'fuzz targets' env CARGO_TARGET_DIR="$CACHE_DIR/fuzz" \
-        cargo check --locked --quiet --manifest-path fuzz/Cargo.toml || true
-}
-
-# Compiled apart, while the torture runs, which leaves the processor half idle.
-compile_tests() {
-    step 'build of all tests' cargo test "${CHECKED[@]}" --quiet --no-run || true
+    step 'format' cargo fmt --all --check
+    step 'lints' quick clippy --workspace --all-targets --quiet -- -D warnings
 }
 
 unit() {
-    # What links it finds it only if it is there.
-    "$ROOT/scripts/rocksdb.sh" >/dev/null || return
-    step 'tests of every package' cargo test "${CHECKED[@]}" --quiet --no-fail-fast || true
+    TMPDIR=$(scratch) step 'tests of the server' run_tests kvorum lib
+    step 'tests of the other packages' other_tests
 }
 
-script=''
-script_name=''
-told_to_end=''
-
-# begin NAME OUTPUT SCRIPT [ARGUMENT...]: starts a script, whose parts `finish` records. It
-# prints into the file OUTPUT, or where the others print if that is empty.
-# It writes one line for each of them, whether reached or not, to the file that is named
-# by PARTS.
-begin() {
-    local output=$2
-    script_name=$1
-    shift 2
-    PARTS=$(mktemp)
-    trap end_parts EXIT
-    trap 'exit 130' INT
-    trap 'exit 143' TERM
-    # In a process group of its own, whose shell outlives the signal that ends the script.
-    set -m
-    (
-        trap 'told_to_end=1' TERM
-        if [[ -n $output ]]; then exec >"$output" 2>&1; else exec >&2; fi
-        "$@"
-    ) </dev/null &
-    set +m
-    script=$!
+other_tests() {
+    local kind name failed=0
+    while IFS=$'\t' read -r -u 4 _ kind name _; do
+        [[ "$name $kind" != 'kvorum lib' && "$name $kind" != 'cluster test' ]] || continue
+        say "== $name"
+        run_tests "$name" "$kind" || failed=1
+    done 4<"$PROGRAMS"
+    [[ -s $PROGRAMS ]] && ((!failed))
 }
 
-finish() {
-    local verdict seconds part ended=0
-    wait "$script" || ended=$?
-    script=''
-    while IFS=$'\t' read -r verdict seconds part; do
-        record "$script_name: $part" "$seconds" "$verdict"
-    done <"$PARTS"
-    # It may end badly without a part to blame, and must not pass then.
-    if ((ended != 0)) && ! grep -q '^FAILED' "$PARTS"; then record "$script_name" 0 FAILED; fi
-    rm -f "$PARTS"
-    trap - EXIT INT TERM
-}
-
-# parts NAME SCRIPT [ARGUMENT...]
-parts() {
-    local name=$1
-    shift
-    begin "$name" '' "$@"
-    finish
-}
-
-# Ends the script, with all that it started, when this one is ended meanwhile.
-end_parts() {
-    if [[ -n $script ]]; then
-        kill -TERM -- "-$script" 2>/dev/null || true
-        wait "$script" 2>/dev/null || true
-    fi
-    rm -f "$PARTS"
-}
-
-binary=''
-
-# An older binary must not stand in for one that does not build.
-build_release() {
-    [[ -z $binary ]] || return 0
-    binary=$KVORUM_BIN
-    step 'release build' build "${FAULTS[@]}" || binary=$KVORUM_BIN.not-built
+nodes() {
+    TESTED_BINARY=$BINARY step 'tests of real nodes' run_tests cluster test
 }
 
 cluster() {
-    build_release
-    say '== cluster scenario'
-    parts scenario run_scenario
+    step 'scenario' with_parts tests/scenario/cluster.sh "$BINARY"
 }
 
-run_scenario() {
-    SCENARIO_RESULTS=$PARTS tests/scenario/cluster.sh "$binary"
+# Runs a script that tells its parts.
+with_parts() {
+    SCENARIO_RESULTS=$PARTS ETCD_RESULTS=$PARTS "$@"
 }
 
-# The programs that ask servers and write snapshot files are none for users.
-build_callers() {
-    callers=$CARGO_TARGET_DIR/debug
-    step 'build of the programs that ask servers' cargo build "${CHECKED[@]}" --quiet --bins --examples ||
-        callers+=/not-built
+mutants() {
+    step 'planted bugs are caught' catch_mutants
 }
 
-# shellcheck disable=SC2120  # what follows `etcd` on the command line
-etcd() {
-    build_release
-    build_callers
-    say '== etcd clients'
-    parts etcd run_etcd "$@"
+# The test that tests/mutants.txt names for a bug must fail while that one is awake. `unit` shows that it
+# passes otherwise.
+catch_mutants() {
+    local mutant test missed=0
+    while read -r -u 4 mutant test; do
+        if [[ $(KVORUM_MUTANT=$mutant run_tests kvorum lib --exact "$test") != *'0 passed; 1 failed'* ]]; then
+            say "$mutant is not caught by $test"
+            missed=1
+        fi
+    done 4< <(grep '^[a-z]' tests/mutants.txt)
+    ((!missed))
 }
 
-run_etcd() {
-    ETCD_RESULTS=$PARTS CONFORMANCE=$callers/kvorum-conformance SAMPLE=$callers/examples/sample \
-        tests/etcd/run.sh "$binary" "$@"
+short() {
+    lane server && await_lane
+    lane cluster
+    spare_lane tests && await_lane
+    spare_lane checks
+    lane nodes
+    lane unit mutants
 }
 
-monitoring() {
-    build_release
-    say '== monitoring'
-    parts monitoring run_monitoring
+# ---- what takes longer ----
+
+documents() {
+    # Only rustdoc reads its flags, so no dependency is compiled again for them.
+    RUSTDOCFLAGS='-D warnings' step 'documentation' quick doc --workspace --no-deps --quiet
+    step 'examples in the documentation' quick test --workspace --doc --quiet
+    # A workspace of its own. Nothing is linked, so the fuzzer's C++ need not be compiled.
+    CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
+        step 'fuzz targets' cargo check --locked --quiet --manifest-path fuzz/Cargo.toml
 }
 
-run_monitoring() {
-    ETCD_RESULTS=$PARTS tests/monitoring/run.sh "$binary"
-}
-
-archive() {
-    build_release
-    say '== archive'
-    parts archive run_archive
-}
-
-run_archive() {
-    ETCD_RESULTS=$PARTS tests/archive/run.sh "$binary"
-}
-
-console() {
-    build_release
-    say '== console'
-    parts console run_console
-}
-
-run_console() {
-    ETCD_RESULTS=$PARTS tests/console/run.sh "$binary"
-}
-
-packages() {
-    build_release
-    say '== packages'
-    parts packages run_packages
-}
-
-run_packages() {
-    ETCD_RESULTS=$PARTS packaging/check.sh "$binary"
-}
-
+# What one seed does must stay found, and every run looks for something new.
 torture() {
-    build_release
-    say '== torture'
-    parts torture run_torture
+    local seed
+    for seed in 1 $((2 + RANDOM * RANDOM)); do
+        step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
+            --preload "${BINARY%/*}/libkvorum_torture_preload.so"
+    done
+    step 'torture: flipped bits' run_torture rot --damaged 1 --seed 5000 --runs 30 --duration 100
 }
 
-# Two halves: what one seed does must stay found, and every run looks for something new.
-# The programs are copied, so that nothing that is built meanwhile replaces them.
 run_torture() {
-    local folder seed started verdict
+    local folder
     folder=$(mktemp -d)
-    cp "$binary" "$(dirname "$binary")"/{kvorum-torture,libkvorum_torture_preload.so} "$folder"
-    for seed in 1 $((2 + RANDOM * RANDOM)) rot; do
-        started=$SECONDS verdict=ok
-        if [[ $seed == rot ]]; then
-            "$folder/kvorum-torture" rot --folder "$folder/rot" --binary "$folder/kvorum" \
-                --damaged 1 --seed 5000 --runs 30 --duration 100 || verdict=FAILED
-        else
-            "$folder/kvorum-torture" run --folder "$folder/runs" --binary "$folder/kvorum" \
-                --preload "$folder/libkvorum_torture_preload.so" --duration 120 --seed "$seed" || verdict=FAILED
-        fi
-        if [[ -n $told_to_end ]]; then
-            rm -rf "$folder"
-            return 1
-        fi
-        printf '%s\t%s\t%s\n' "$verdict" $((SECONDS - started)) "seed $seed" >>"$PARTS"
-    done
-    if grep -q '^FAILED' "$PARTS"; then
-        say "what is left of the torture: $folder"
-    else
+    if "$BINARY-torture" "$@" --binary "$BINARY" --folder "$folder" || [[ -n ${told_to_end-} ]]; then
         rm -rf "$folder"
+    else
+        say "what is left of the torture: $folder"
+        return 1
     fi
 }
 
 # A short form of what `./simulate.sh --seeds 1000` does: the same seeds each time, and new ones.
 simulate() {
-    step 'simulation: it repeats, and finds planted bugs' ./simulate.sh test || true
-    step 'simulated clusters, fixed seeds' ./simulate.sh --seeds 150 || true
     local from=$((1 + RANDOM * RANDOM))
-    step "simulated clusters, new seeds from $from" ./simulate.sh --seeds 150 --from "$from" || true
+    step 'build of the simulation' ./simulate.sh build || return
+    step 'simulation: it repeats, and finds planted bugs' ./simulate.sh test
+    step 'simulated clusters, fixed seeds' ./simulate.sh --seeds 150
+    step "simulated clusters, new seeds from $from" ./simulate.sh --seeds 150 --from "$from"
 }
 
-# Compilers run meanwhile; nothing does that looks at the clock.
-everything() {
-    local log
-    build_release
-    log=$(mktemp)
-    say '== torture (in the background; its output follows)'
-    begin torture "$log" run_torture
-    checks
-    compile_tests
-    step 'build of the simulation' ./simulate.sh build || true
-    say '== torture'
-    finish
-    cat "$log" >&2
-    rm -f "$log"
-    simulate
-    unit
-    cluster
-    monitoring
-    archive
-    console
-    packages
-    # shellcheck disable=SC2119  # no options, whatever this script was given
-    etcd
+# The programs that ask servers and write snapshot files are none for users.
+etcd() {
+    local built=$CARGO_TARGET_DIR/quick/release
+    CONFORMANCE=$built/kvorum-conformance SAMPLE=$built/examples/sample \
+        step 'etcd' with_parts tests/etcd/run.sh "$BINARY" "${ARGUMENTS[@]}"
 }
 
-case ${1:-all} in
-    all | checks | unit | cluster | etcd | monitoring | archive | console | packages | torture | simulate) ;;
-    *) die "usage: ./test.sh [checks|unit|cluster|etcd|monitoring|archive|console|packages|torture|simulate]" ;;
+monitoring() {
+    step 'monitoring' with_parts tests/monitoring/run.sh "$BINARY"
+}
+
+archive() {
+    step 'archive' with_parts tests/archive/run.sh "$BINARY"
+}
+
+console() {
+    step 'console' with_parts tests/console/run.sh "$BINARY"
+}
+
+packages() {
+    step 'packages' with_parts packaging/check.sh "$BINARY"
+}
+
+more() {
+    spare_lane simulate
+    lane server_and_torture tests && await_lane
+    spare_lane documents
+    lane torture console
+    lane etcd monitoring archive packages
+}
+
+# ---- the tests of one file ----
+
+# Cargo speaks for itself here, and compiles only what these tests need.
+tests_of() {
+    local file module
+    [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; there is no file ${1-}"
+    file=$(realpath --relative-to "$ROOT" "$1")
+    cd "$ROOT"
+    case $file in
+        src/*)
+            # A module's tests lie in its file, or beside it in the folder that it shares with others.
+            module=${file#src/} && module=${module%%[/.]*}
+            scripts/rocksdb.sh >/dev/null
+            TMPDIR=$(scratch) quick test -p kvorum --lib --quiet -- --test-threads "$THREADS" "${2-$module::}"
+            ;;
+        tests/cluster/*)
+            module=${file#tests/cluster/} && module=${module%%[/.]*}
+            scripts/rocksdb.sh >/dev/null
+            quick test -p kvorum --test cluster --quiet -- --test-threads "$THREADS" "${2-$module::}"
+            ;;
+        crates/*)
+            # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
+            module=${file#crates/}
+            cargo test --locked -p "kvorum-${module%%/*}" --tests --quiet -- --test-threads "$THREADS" "${2-}"
+            ;;
+        *) die "no tests belong to $file alone; ./test.sh --help lists the parts of the suite" ;;
+    esac
+}
+
+usage() {
+    sed -n '2,/^set /s/^# \?//p' "$ROOT/test.sh"
+}
+
+PART=${1:-short}
+ARGUMENTS=("${@:2}")
+# The builds that a part needs.
+case $PART in
+    short | more | of | checks | simulate) builds=() ;;
+    unit | mutants | documents) builds=(tests) ;;
+    cluster | monitoring | archive | console | packages) builds=(server) ;;
+    nodes | etcd) builds=(server tests) ;;
+    torture) builds=(server_and_torture) ;;
+    -h | --help | help) usage && exit ;;
+    *) die "there is no part $PART; ./test.sh --help lists them" ;;
 esac
+[[ $PART == of || $PART == etcd ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
 install_system_packages e2fsprogs jq mount
 require_cargo
 use_libraries
+if [[ $PART == of ]]; then tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
-case ${1:-all} in
-    all) everything ;;
-    *) "$@" ;;
+case $PART in
+    short) short && conclude "$MORE" ;;
+    more) more && conclude ;;
+    *) lane "${builds[@]}" "$PART" && conclude ;;
 esac
-
-printf '\n'
-printf '%s\n' "${summary[@]}"
-printf '\n%d passed, %d failed\n' "$passed" "$failed"
-((failed == 0))

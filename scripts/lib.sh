@@ -14,15 +14,11 @@ absolute() {
 CARGO_TARGET_DIR=$(absolute "${CARGO_TARGET_DIR:-$CACHE_DIR/target}")
 export CARGO_TARGET_DIR
 
-# The two profiles. Users get `release`, and so do all processes that are started in
-# tests; tests of code, lints and documentation take `dev`, which compiles in a fraction
-# of the time. The packages of a selection are always the same ones, so that cargo finds
-# the features of its last call and compiles nothing anew.
+# The packages of a selection are always the same ones, so that cargo finds the features of its
+# last call and compiles nothing anew.
 SERVER=(--release --locked -p kvorum)
 # shellcheck disable=SC2034  # read by the scripts that source this file
 FAULTS=(--release --locked -p kvorum -p kvorum-torture -p kvorum-torture-preload)
-# shellcheck disable=SC2034
-CHECKED=(--workspace --locked)
 
 # shellcheck disable=SC2034  # read by the scripts that source this file
 KVORUM_BIN=$CARGO_TARGET_DIR/release/kvorum
@@ -148,4 +144,22 @@ build() {
     }
     trap - EXIT
     (cd "$ROOT" && cargo build "${selection[@]}") >&2
+}
+
+# quick COMMAND [ARGUMENT...]: cargo for tests, lints and documentation. Kvorum's own packages are
+# compiled without the optimiser, and all others are taken as `build` has left them. No profile can
+# say that, as each has a folder of its own. Programs go to quick/, so none replaces the one for users.
+quick() {
+    # Clap finds contradictions among options only by its assertions.
+    local folder package setting settings=(--config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true})
+    for folder in "$ROOT"/crates/* ''; do
+        package=kvorum${folder:+-${folder##*/}}
+        # Its file has no hash in its name, so there is room for one build of it.
+        [[ $package != kvorum-torture-preload ]] || continue
+        for setting in opt-level=0 incremental=true codegen-units=256; do
+            settings+=(--config "profile.release.package.$package.$setting")
+        done
+    done
+    CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR CARGO_TARGET_DIR=$CARGO_TARGET_DIR/quick \
+        cargo "$1" --release --locked "${settings[@]}" "${@:2}"
 }

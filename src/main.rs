@@ -324,3 +324,13 @@ fn tell(code: u8, text: &str) -> ExitCode {
     let _ = writeln!(std::io::stderr(), "{text}");
     ExitCode::from(code)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_options_of_any_command_contradict_each_other() {
+        Cli::command().debug_assert();
+    }
+}

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::node::BINARY;
+use crate::support::node::binary;
 use crate::support::{PATIENCE, eventually};
 
 /// Runs commands against all nodes of a cluster, the first one first.
@@ -26,7 +26,7 @@ impl Cli {
     }
 
     pub(crate) fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KVORUM_") {
                 command.env_remove(name);

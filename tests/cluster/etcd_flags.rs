@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::support::http::Http;
-use super::support::node::{BINARY, free_addr};
+use super::support::node::{binary, free_addr};
 use super::support::{PATIENCE, eventually};
 
 /// The name of a member, and its first URLs for members and for clients.
@@ -42,7 +42,7 @@ impl Member {
 
     /// Starts it for the cluster of `members`, which is to be in this state.
     fn start(&mut self, members: &str, state: &str) {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         // Both ways to say that it stands for one.
         if self.name == "b" {
             command.arg0("/usr/bin/etcd");
@@ -187,7 +187,7 @@ async fn members_of_one_list_form_one_cluster_whoever_comes_late_or_forgets_all(
 
 /// Runs a command of `kvorum`, which has to succeed.
 async fn kvorum(words: &[&str]) {
-    let done = Command::new(BINARY).args(words).output().await.unwrap();
+    let done = Command::new(binary()).args(words).output().await.unwrap();
     assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
 }
 

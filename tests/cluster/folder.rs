@@ -7,11 +7,11 @@ use std::process::{Command, Output};
 
 use crate::cli::Cli;
 use crate::support::cluster::Builder;
-use crate::support::node::{BINARY, free_addr};
+use crate::support::node::{binary, free_addr};
 
 /// Starts a node that is expected to refuse its folder at once.
 fn serve(id: u64, data_dir: &std::path::Path) -> Output {
-    let mut command = Command::new(BINARY);
+    let mut command = Command::new(binary());
     command.args(["serve", "--id", &id.to_string(), "--http-addr", &free_addr(), "--data-dir"]);
     command.arg(data_dir).output().unwrap()
 }

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::support::cluster::TestCluster;
-use crate::support::node::BINARY;
+use crate::support::node::binary;
 use crate::support::{PATIENCE, eventually};
 
 /// Commands that are repeated until they show what the manual does: those that look, and deletions, for which
@@ -42,7 +42,7 @@ impl Operator {
         let operator =
             Self { folder: tempfile::tempdir().unwrap(), texts: Vec::new(), variables: Vec::new() };
         fs::create_dir(operator.path("bin")).unwrap();
-        symlink(BINARY, operator.path("bin/kvorum")).unwrap();
+        symlink(binary(), operator.path("bin/kvorum")).unwrap();
         operator
     }
 

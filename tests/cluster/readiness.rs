@@ -18,7 +18,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::support::cluster::{Builder, TestCluster};
-use crate::support::node::BINARY;
+use crate::support::node::binary;
 use crate::support::{PATIENCE, eventually};
 
 /// A node as its clients find it.
@@ -68,7 +68,7 @@ impl<'a> Fronts<'a> {
         }
         let raft = http.get(addr, "/metrics").await.ok().json();
         told.insert("Raft's metrics", !raft["current_leader"].is_null());
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         let ended = command.args(["status", "--endpoints", addr]).output().await.unwrap();
         assert!(matches!(ended.status.code(), Some(0 | 5)), "{ended:?}");
         told.insert("kvorum status", ended.status.success());

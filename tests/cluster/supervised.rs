@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 
 use crate::support::PATIENCE;
 use crate::support::http::Http;
-use crate::support::node::{BINARY, free_addr};
+use crate::support::node::{binary, free_addr};
 
 struct Supervisor {
     folder: TempDir,
@@ -27,7 +27,7 @@ impl Supervisor {
     }
 
     fn start(&self) -> Child {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         command.args(["serve", "--id", "1", "--http-addr", &self.addr, "--data-dir"]);
         command.arg(self.folder.path().join("data"));
         // It tells how it is three times within this time.

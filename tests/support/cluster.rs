@@ -21,7 +21,7 @@ use super::node::{Mode, TestNode, free_addr};
 
 /// Clusters that run at once, whatever the number of test threads: with more of
 /// them, elections on a small machine begin to depend on luck.
-static CLUSTERS: Semaphore = Semaphore::const_new(2);
+static CLUSTERS: Semaphore = Semaphore::const_new(4);
 
 /// How a cluster is to be made.
 #[derive(Debug, Clone)]

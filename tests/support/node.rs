@@ -14,8 +14,11 @@ use kvorum::{Node, NodeId, start_node};
 use super::http::Http;
 use super::{PATIENCE, POLL};
 
-/// The server's binary.
-pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_kvorum");
+/// The server's binary: the one that `TESTED_BINARY` names, or else the one that cargo has built
+/// with these tests. `./test.sh` names the one for users, which needs a tenth of the processor.
+pub(crate) fn binary() -> String {
+    std::env::var("TESTED_BINARY").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kvorum").to_owned())
+}
 
 /// Lines of a node's log that are shown when a test fails.
 const LOG_TAIL: usize = 60;
@@ -142,18 +145,18 @@ impl TestNode {
         if let Some(line) = &self.line {
             let words = line.strip_prefix("kvorum ").expect("it starts a node");
             let mut shell = Command::new("sh");
-            shell.arg("-c").arg(format!("exec '{BINARY}' {words}"));
+            shell.arg("-c").arg(format!("exec '{}' {words}", binary()));
             return shell;
         }
         let config = self.dir.join("kvorum.toml");
         fs::write(&config, toml::to_string(&self.options).unwrap()).unwrap();
         let mut command = match self.open_files {
-            None => Command::new(BINARY),
+            None => Command::new(binary()),
             Some(limit) => {
                 let mut shell = Command::new("sh");
                 // The limit that it begins with is lower, as on most systems.
                 let script = "ulimit -Sn 256 && ulimit -Hn \"$0\" && exec \"$@\"";
-                shell.args(["-c", script, &limit.to_string(), BINARY]);
+                shell.args(["-c", script, &limit.to_string(), &binary()]);
                 shell
             }
         };

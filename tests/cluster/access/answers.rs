@@ -12,7 +12,7 @@ use super::{Callers, SECRET, attach_a_key, base64, fast, guard, log_in, request}
 use crate::support::PATIENCE;
 use crate::support::cluster::TestCluster;
 use crate::support::http::Http;
-use crate::support::node::BINARY;
+use crate::support::node::binary;
 
 /// The status of an answer, and the code and the text of its error.
 type Told = (u16, i64, &'static str);
@@ -318,7 +318,7 @@ async fn mistakes_in_the_kind_of_tokens_end_the_start_as_in_etcd() {
     for (kind, reason) in
         [("sample", "auth: invalid auth options: "), ("jwt,sign-method=RS256", "auth: missing key data: ")]
     {
-        let mut serve = Command::new(BINARY);
+        let mut serve = Command::new(binary());
         serve.args(["serve", "--id", "1", "--data-dir", "/nowhere", "--auth-token", kind]);
         let ended = serve.output().await.unwrap();
         let told = String::from_utf8(ended.stderr).unwrap();

@@ -10,7 +10,7 @@ use super::{
     Callers, SECRET, Told, attach_a_key, base64, check_admissions, check_refusals, fast, guard, routes, told,
 };
 use crate::support::cluster::TestCluster;
-use crate::support::node::BINARY;
+use crate::support::node::binary;
 
 /// Another cluster, with all that a snapshot of this one has.
 async fn restored(cluster: &TestCluster) -> TestCluster {
@@ -24,7 +24,7 @@ async fn restored(cluster: &TestCluster) -> TestCluster {
     let file = dir.path().join("etcd.db");
     std::fs::write(&file, snapshot).unwrap();
     let other = fast().beside_another().form(1).await;
-    let mut import = Command::new(BINARY);
+    let mut import = Command::new(binary());
     import.args(["import", "--endpoints", other.addr(1), "--etcd-snapshot"]).arg(&file);
     let done = import.env("KVORUM_CLUSTER_SECRET", SECRET).output().await.unwrap();
     assert!(done.status.success(), "{done:?}");
