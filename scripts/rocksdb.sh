@@ -32,7 +32,9 @@ IDLE=(
     db/{transaction_log,wal_edit,wal_manager,wide/wide_column_serialization}
     env/{env_chroot,env_encryption,file_system_tracer,fs_remap,mock_env} memory/memory_allocator
     memtable/{hash_,vectorrep,wbwi} monitoring/{in_memory,persistent}_stats
-    table/{cuckoo,plain,sst_file_} trace_replay util/io_dispatcher utilities
+    table/{cuckoo,plain,sst_file_} trace_replay util/io_dispatcher
+    utilities/{cassandra,checkpoint,compaction_filters,copy_engine,counted_fs,env_timed,memory,merge_operators}
+    utilities/{object_registry,options,trace,trie_index,ttl,types_util,wal_filter,write_batch_with_index}
 )
 # How many files include the other sources. They allow it in this number and order: two of one
 # file must not use a name for different things.
