@@ -26,7 +26,7 @@ fn node_with(root: &TempDir, script: &str, set: impl FnOnce(&mut Settings)) -> N
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     let mut settings = Settings::new(binary, root.path(), 1);
     set(&mut settings);
-    Node::new(1, &settings, &mut Ports::new(12_000..32_000), &Links::default()).unwrap()
+    Node::new(1, &settings, &mut Ports::new(20_000..27_000), &Links::default()).unwrap()
 }
 
 async fn end_of(node: &mut Node) -> End {

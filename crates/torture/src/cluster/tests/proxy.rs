@@ -41,7 +41,7 @@ async fn connect(callers: Callers, first: &[u8]) -> Ends {
 /// Not of the range for outgoing connections: whoever dials a port of it before somebody
 /// listens there may reach itself.
 fn free_address() -> String {
-    static PORTS: LazyLock<Mutex<Ports>> = LazyLock::new(|| Mutex::new(Ports::new(12_000..32_000)));
+    static PORTS: LazyLock<Mutex<Ports>> = LazyLock::new(|| Mutex::new(Ports::new(20_000..27_000)));
     PORTS.lock().unwrap().address().unwrap()
 }
 
