@@ -3,7 +3,8 @@
 #
 #   ./test.sh                 the short suite: checks, unit, nodes, cluster, mutants
 #   ./test.sh more            all other parts
-#   ./test.sh of FILE [NAME]  the tests that belong to a file of Rust, or those of them that have NAME in theirs
+#   ./test.sh of FILE [NAME]  the tests of the module or package that FILE is in; with NAME, the package's tests
+#                             that have it in their path
 #   ./test.sh PART            one part:
 #
 #     checks      format and lints
@@ -70,24 +71,25 @@ build_tests() {
             | [(.manifest_path | rtrimstr("/Cargo.toml")), .target.kind[0], .target.name, .executable] | @tsv' >"$PROGRAMS"
 }
 
-# run_tests NAME KIND [ARGUMENT...]: the tests of one target, in its package's folder as cargo runs them.
-run_tests() {
-    local folder kind name program
-    while IFS=$'\t' read -r -u 3 folder kind name program; do
-        [[ $name == "$1" && $kind == "$2" ]] || continue
-        (cd "$folder" && exec "$program" --quiet --test-threads "$THREADS" "${@:3}")
-        return
-    done 3<"$PROGRAMS"
-    say "the tests of $1 were not built"
-    return 1
+# run_program FOLDER PROGRAM [ARGUMENT...]: tests run in their package's folder, as they do under cargo.
+run_program() {
+    (cd "$1" && exec "$2" --quiet --test-threads "$THREADS" "${@:3}")
 }
 
-# Prints a folder for the server's own tests: one in memory, if there are 4 GiB. They open thousands of
+# run_tests NAME KIND [ARGUMENT...]: the tests of one target of the server's package.
+run_tests() {
+    local program
+    program=$(awk -F '\t' -v name="$1" -v kind="$2" '$2 == kind && $3 == name { print $4; exit }' "$PROGRAMS")
+    [[ -n $program ]] || { say "the tests of $1 were not built" && return 1; }
+    run_program "$ROOT" "$program" "${@:3}"
+}
+
+# Prints a new folder for the server's own tests: one in memory, if there are 4 GiB. They open thousands of
 # databases and only act out a loss of power, so a disk would double their time and show nothing more.
-scratch() {
+make_scratch() {
     local free
     free=$(df --output=avail /dev/shm 2>/dev/null | tail -n 1) || free=0
-    if [[ -w /dev/shm ]] && ((free >= 4 << 20)); then echo /dev/shm; else echo "${TMPDIR:-/tmp}"; fi
+    if [[ -w /dev/shm ]] && ((free >= 4 << 20)); then mktemp -d -p /dev/shm; else mktemp -d; fi
 }
 
 # ---- the short suite ----
@@ -98,16 +100,16 @@ checks() {
 }
 
 unit() {
-    TMPDIR=$(scratch) step 'tests of the server' run_tests kvorum lib
+    TMPDIR=$SCRATCH step 'tests of the server' run_tests kvorum lib
     step 'tests of the other packages' other_tests
 }
 
 other_tests() {
-    local kind name failed=0
-    while IFS=$'\t' read -r -u 4 _ kind name _; do
+    local folder kind name program failed=0
+    while IFS=$'\t' read -r -u 4 folder kind name program; do
         [[ "$name $kind" != 'kvorum lib' && "$name $kind" != 'cluster test' ]] || continue
         say "== $name"
-        run_tests "$name" "$kind" || failed=1
+        run_program "$folder" "$program" || failed=1
     done 4<"$PROGRAMS"
     [[ -s $PROGRAMS ]] && ((!failed))
 }
@@ -215,9 +217,27 @@ packages() {
     step 'packages' with_parts packaging/check.sh "$BINARY"
 }
 
+# install_for PART...: the system packages that these parts would install by themselves. In a lane,
+# sudo can't ask for a password.
+install_for() {
+    local wanted=()
+    if [[ $* == *etcd* ]]; then
+        wanted+=(etcd-server etcd-client libprotobuf-dev openssl perl protobuf-compiler)
+    fi
+    if [[ $* == *packages* ]]; then wanted+=(adduser dpkg-dev lintian man-db systemd util-linux); fi
+    if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then wanted+=(chromium); fi
+    if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then wanted+=(nodejs npm); fi
+    if [[ $* =~ etcd|monitoring|archive|packages ]] && ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
+        wanted+=(python3 python3-pip python3-venv)
+    fi
+    install_system_packages "${wanted[@]}"
+}
+
 more() {
     spare_lane simulate
-    lane server_and_torture tests && await_lane
+    lane server_and_torture tests
+    install_for console etcd monitoring archive packages
+    await_lane
     spare_lane documents
     lane torture console
     lane etcd monitoring archive packages
@@ -227,29 +247,23 @@ more() {
 
 # Cargo speaks for itself here, and compiles only what these tests need.
 tests_of() {
-    local file module
+    local file module cargo=(quick test -p kvorum)
     [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; there is no file ${1-}"
     file=$(realpath --relative-to "$ROOT" "$1")
     cd "$ROOT"
     case $file in
-        src/*)
-            # A module's tests lie in its file, or beside it in the folder that it shares with others.
-            module=${file#src/} && module=${module%%[/.]*}
-            scripts/rocksdb.sh >/dev/null
-            TMPDIR=$(scratch) quick test -p kvorum --lib --quiet -- --test-threads "$THREADS" "${2-$module::}"
-            ;;
-        tests/cluster/*)
-            module=${file#tests/cluster/} && module=${module%%[/.]*}
-            scripts/rocksdb.sh >/dev/null
-            quick test -p kvorum --test cluster --quiet -- --test-threads "$THREADS" "${2-$module::}"
-            ;;
-        crates/*)
-            # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
-            module=${file#crates/}
-            cargo test --locked -p "kvorum-${module%%/*}" --tests --quiet -- --test-threads "$THREADS" "${2-}"
-            ;;
+        src/main.rs) cargo+=(--bin kvorum) module= ;;
+        # A module's tests lie in its file, or beside it in the folder that it shares with others.
+        src/*) cargo+=(--lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
+        tests/cluster/*) cargo+=(--test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
+        # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
+        crates/*) module=${file#crates/} && cargo=(cargo test --locked --tests -p "kvorum-${module%%/*}") module= ;;
         *) die "no tests belong to $file alone; ./test.sh --help lists the parts of the suite" ;;
     esac
+    [[ $file == crates/* ]] || scripts/rocksdb.sh >/dev/null
+    "${cargo[@]}" --quiet -- --test-threads "$THREADS" "${2-$module}" | tee "$STEPS_WORK/output"
+    grep -q '^test result: ok. [1-9]' "$STEPS_WORK/output" ||
+        die "no test has '${2-$module}' in its path; give a NAME that one has, or run ./test.sh unit"
 }
 
 usage() {
@@ -273,11 +287,14 @@ esac
 install_system_packages e2fsprogs jq mount
 require_cargo
 use_libraries
+SCRATCH=$(make_scratch)
+TEMPORARY+=("$SCRATCH")
 if [[ $PART == of ]]; then tests_of "${ARGUMENTS[@]}"; exit; fi
 cd "$ROOT"
 
 case $PART in
-    short) short && conclude "$MORE" ;;
-    more) more && conclude ;;
-    *) lane "${builds[@]}" "$PART" && conclude ;;
+    short) short ;;
+    more) more ;;
+    *) install_for "$PART"; lane "${builds[@]}" "$PART" ;;
 esac
+conclude "$([[ $PART != short ]] || echo "$MORE")"

@@ -87,7 +87,7 @@ install_system_packages() {
     ((${#missing[@]} > 0)) || return 0
     if ((EUID != 0)); then
         command -v sudo >/dev/null || die "run this as root, or install these packages: ${missing[*]}"
-        as_root=(sudo)
+        as_root=(sudo ${NO_QUESTIONS:+--non-interactive})
     fi
     say "installing ${missing[*]}"
     update_package_lists "${as_root[@]}"

@@ -8,6 +8,8 @@ STEPS_WORK=$(mktemp -d)
 # A line for each step that has ended: verdict, seconds, name.
 RESULTS=$STEPS_WORK/results
 : >"$RESULTS"
+# Folders that are removed at the end, however it comes.
+TEMPORARY=("$STEPS_WORK")
 # The process groups of the lanes that run.
 LANES=()
 
@@ -40,13 +42,17 @@ step() {
 }
 
 # lane FUNCTION...: calls them one after the other, while this script goes on. One that fails does
-# not hide the next.
+# not hide the next, and fails the suite even if none of its steps is to blame.
 lane() {
     # In a process group of its own, whose shell outlives the signal that ends its step.
     set -m
     (
         trap 'told_to_end=1' TERM
-        for function in "$@"; do "$function" || true; done
+        # Nobody could answer: a process that asks the terminal from here is stopped for ever.
+        export NO_QUESTIONS=1
+        for function in "$@"; do
+            "$function" || grep -q '^FAILED' "$RESULTS" || record FAILED 0 "$function"
+        done
     ) </dev/null &
     set +m
     LANES+=($!)
@@ -77,7 +83,7 @@ end_lanes() {
     local group
     for group in "${LANES[@]}"; do kill -TERM -- "-$group" 2>/dev/null || true; done
     for group in "${LANES[@]}"; do wait "$group" 2>/dev/null || true; done
-    rm -rf "$STEPS_WORK"
+    rm -rf "${TEMPORARY[@]}"
 }
 trap end_lanes EXIT
 trap 'exit 130' INT
