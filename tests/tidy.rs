@@ -109,6 +109,63 @@ const CRATES: [(&str, &[&str]); 10] = [
 /// Folders whose files can be read one after the other.
 const READ_IN_TURN: [&str; 1] = ["src/service"];
 
+/// Files that give methods to a type of a file beside them. The list may only shrink.
+const STRAY_IMPLS: [&str; 53] = [
+    "src/mvcc/alarm.rs",
+    "src/mvcc/feature_level.rs",
+    "src/mvcc/foundation.rs",
+    "src/mvcc/lease.rs",
+    "src/mvcc/moment.rs",
+    "src/mvcc/proof.rs",
+    "src/mvcc/quota.rs",
+    "src/mvcc/range.rs",
+    "src/mvcc/readable.rs",
+    "src/mvcc/rewind.rs",
+    "src/mvcc/schema.rs",
+    "src/mvcc/txn.rs",
+    "src/mvcc/value.rs",
+    "src/mvcc/versions.rs",
+    "src/mvcc/view.rs",
+    "src/service/admission.rs",
+    "src/service/alarm.rs",
+    "src/service/application.rs",
+    "src/service/backup_status.rs",
+    "src/service/backups.rs",
+    "src/service/caller.rs",
+    "src/service/cards.rs",
+    "src/service/cluster.rs",
+    "src/service/compactor.rs",
+    "src/service/consensus.rs",
+    "src/service/etcd_export.rs",
+    "src/service/feature_level.rs",
+    "src/service/founding.rs",
+    "src/service/history.rs",
+    "src/service/integrity.rs",
+    "src/service/integrity/comparison.rs",
+    "src/service/integrity/supply.rs",
+    "src/service/integrity/withdrawal.rs",
+    "src/service/introduction.rs",
+    "src/service/joining.rs",
+    "src/service/kv.rs",
+    "src/service/lease.rs",
+    "src/service/logins.rs",
+    "src/service/management.rs",
+    "src/service/member_list.rs",
+    "src/service/probe.rs",
+    "src/service/promotion.rs",
+    "src/service/quota.rs",
+    "src/service/report.rs",
+    "src/service/space.rs",
+    "src/service/start.rs",
+    "src/service/status.rs",
+    "src/service/succession.rs",
+    "src/service/txn.rs",
+    "src/service/upkeep.rs",
+    "src/service/users.rs",
+    "src/service/watches.rs",
+    "src/watch/catch_up.rs",
+];
+
 /// Lines after which a file should be split; reported, not refused.
 const LONG_FILE: usize = 600;
 
@@ -303,6 +360,41 @@ fn files_of_a_folder_import_each_other_in_no_circle() {
         }
         assert!(left.is_empty(), "these files of {folder} are in a circle, or import one that is: {left:#?}");
     }
+}
+
+/// The name of the struct or enum that a line begins to define.
+fn defined_type(line: &str) -> Option<&str> {
+    let unqualified = if line.starts_with("pub") { line.split_once(' ')?.1 } else { line };
+    unqualified.strip_prefix("struct ").or_else(|| unqualified.strip_prefix("enum ")).map(leading_name)
+}
+
+/// The name of the type to which a line begins to give methods of its own, and not those of a trait.
+fn implemented_type(line: &str) -> Option<&str> {
+    let rest = line.strip_prefix("impl").filter(|_| !line.contains(" for "))?;
+    let name = if rest.starts_with('<') { rest.split_once("> ")?.1 } else { rest.strip_prefix(' ')? };
+    Some(leading_name(name))
+}
+
+/// A method needs no import, so a type with methods all over the source hides who depends on whom.
+#[test]
+fn methods_stand_in_the_file_of_their_type_or_in_its_folder() {
+    let sources: Vec<_> = sources("src").into_iter().filter(|source| !source.is_test()).collect();
+    let mut homes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for source in &sources {
+        for name in source.text.lines().filter_map(defined_type) {
+            homes.entry(name).or_default().push(&source.path);
+        }
+    }
+    let is_stray = |source: &&Source| {
+        let is_home = |home: &&str| {
+            let folder = home.trim_end_matches(".rs").trim_end_matches("/mod");
+            *home == source.path || source.path.starts_with(&format!("{folder}/"))
+        };
+        let mut types = source.text.lines().filter_map(implemented_type).filter_map(|name| homes.get(name));
+        types.any(|homes| !homes.iter().any(is_home))
+    };
+    let stray: Vec<_> = sources.iter().filter(is_stray).map(|source| source.path.as_str()).collect();
+    assert_eq!(stray, STRAY_IMPLS, "move the methods to their type, or strike a mended file from the list");
 }
 
 #[test]
