@@ -9,6 +9,7 @@ pub mod access;
 pub mod codec;
 pub mod command;
 pub mod config;
+mod deadline;
 pub mod descriptors;
 pub mod engine;
 pub mod error;

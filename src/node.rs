@@ -49,7 +49,7 @@ const FAILURE_CHECK: Duration = Duration::from_millis(200);
 
 /// A running node. Dropping it stops it without ceremony, as a crash would.
 pub struct Node {
-    service: Service,
+    service: Arc<Service>,
     raft: Raft,
     log: RocksLogStore,
     store: StateMachineStore,
@@ -154,7 +154,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
 
 impl Node {
     /// The door to everything that the node does.
-    pub fn service(&self) -> &Service {
+    pub fn service(&self) -> &Arc<Service> {
         &self.service
     }
 
@@ -323,7 +323,7 @@ fn origins(config: &Config) -> Origins {
 }
 
 /// The same on the port where all members serve the console, whose pages call the others too.
-fn with_consoles(origins: &Origins, config: &Config, service: &Service) -> Arc<Origins> {
+fn with_consoles(origins: &Origins, config: &Config, service: &Arc<Service>) -> Arc<Origins> {
     let origins = origins.clone();
     if config.console == ConsoleMode::Off {
         return Arc::new(origins);
@@ -335,7 +335,7 @@ fn with_consoles(origins: &Origins, config: &Config, service: &Service) -> Arc<O
 /// The API for etcd's clients, on whichever port they come.
 fn etcd_api(
     config: &Config,
-    service: &Service,
+    service: &Arc<Service>,
     inflight_bytes: Arc<InflightBytes>,
     runtime: Handle,
     origins: Arc<Origins>,
@@ -348,7 +348,7 @@ fn etcd_api(
         body_patience: config.limits.request_timeout,
         origins,
     };
-    EtcdApi::new(services::all(&context), Arc::new(service.clone()), options)
+    EtcdApi::new(services::all(&context), service.clone(), options)
 }
 
 fn grpc_options(config: &Config, connections: Arc<Connections>) -> ServerOptions {

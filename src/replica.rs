@@ -133,7 +133,7 @@ pub struct Addrs {
 /// A running replica.
 pub struct Replica {
     /// The door to everything that the node does.
-    pub service: Service,
+    pub service: Arc<Service>,
     /// The Raft instance.
     pub raft: Raft,
     /// The log.

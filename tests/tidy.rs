@@ -10,11 +10,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Vocabulary: imported by all, importing only each other.
-const VOCABULARY: [&str; 19] = [
+const VOCABULARY: [&str; 20] = [
     "access",
     "codec",
     "command",
     "config",
+    "deadline",
     "descriptors",
     "error",
     "etcd_options",

@@ -4,6 +4,7 @@
 //! `kvorum_torture::workload`.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -80,7 +81,7 @@ impl Direct {
         }
         let name = self.user.name();
         if self.token.is_none() && dice.chance(30) {
-            let logging_in = move |service: Service| async move { service.log_in(name, name).await };
+            let logging_in = move |service: Arc<Service>| async move { service.log_in(name, name).await };
             let heard = self.reach(node, dice, logging_in).await;
             trace::note(|| format!("{name} logs in at {node}: {}", matches!(heard, Heard::Answer(Ok(_)))));
             match heard {
@@ -121,7 +122,7 @@ impl Direct {
         &self,
         node: NodeId,
         dice: &mut Dice,
-        work: impl FnOnce(Service) -> F + Send + 'static,
+        work: impl FnOnce(Arc<Service>) -> F + Send + 'static,
     ) -> Heard<T>
     where
         T: Send + 'static,

@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// A node's service and the life it belongs to.
-    pub(crate) fn service(&self, id: NodeId) -> Option<(Scope, Service)> {
+    pub(crate) fn service(&self, id: NodeId) -> Option<(Scope, Arc<Service>)> {
         let slots = self.slots.borrow();
         let life = slots.get(&id)?.life.as_ref()?;
         Some((life.scope.clone(), life.core.service.clone()))

@@ -1,6 +1,8 @@
 //! The peers' end of messages: does with `Inbound` and `Service` what the HTTP front
 //! does with them.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -25,7 +27,7 @@ const PIECES_AHEAD: usize = 16;
 #[derive(Clone)]
 pub(crate) struct Doors {
     pub(crate) inbound: Inbound,
-    pub(crate) service: Service,
+    pub(crate) service: Arc<Service>,
 }
 
 /// The body of an answer.

@@ -52,7 +52,7 @@ const CLUSTER: &str = "x-kvorum-cluster";
 /// The things that all calls of one worker share.
 pub(super) struct Shared {
     /// The layer below. It is out of a handler's reach, which has its caller to ask.
-    service: Service,
+    service: Arc<Service>,
     /// Counts the requests in flight, over all workers.
     admission: Arc<Admission>,
     /// The largest body of a call that carries JSON.
@@ -68,7 +68,7 @@ pub(super) struct Shared {
 impl Shared {
     /// The things that the calls of a worker are to share, by the fields' names.
     pub(super) fn new(
-        service: Service,
+        service: Arc<Service>,
         admission: Arc<Admission>,
         max_request_bytes: usize,
         body_patience: Duration,
@@ -163,7 +163,7 @@ impl OpenCall {
     }
 
     /// The node, which is asked for nobody in particular.
-    pub(super) fn node(&self) -> &Service {
+    pub(super) fn node(&self) -> &Arc<Service> {
         &self.0.shared.service
     }
 

@@ -62,7 +62,7 @@ pub(super) const PATHS: [&str; 10] = [
 /// Registers the routes for peers with each worker.
 pub fn routes(
     inbound: &Inbound,
-    service: &Service,
+    service: &Arc<Service>,
 ) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
     let (inbound, service) = (inbound.clone(), service.clone());
     let budget = web::Data::new(Budget(AtomicUsize::new(0)));
@@ -112,8 +112,8 @@ impl Drop for Body<'_> {
     }
 }
 
-fn configure(config: &mut web::ServiceConfig, inbound: &Inbound, service: &Service) {
-    config.app_data(web::Data::new(inbound.clone())).app_data(web::Data::new(service.clone()));
+fn configure(config: &mut web::ServiceConfig, inbound: &Inbound, service: &Arc<Service>) {
+    config.app_data(web::Data::new(inbound.clone())).app_data(web::Data::from(Arc::clone(service)));
     let post = |path: &str| web::resource(path.to_owned()).default_service(web::to(only_post));
     config
         .service(post("/append").route(web::post().to(append)))
@@ -400,7 +400,7 @@ async fn join(
         Ok(application) => application,
         Err(response) => return response,
     };
-    if let Err(error) = service.hear_of_rules().await {
+    if let Err(error) = service.hear_of_rules(service.limits().request_timeout).await {
         return error_response(error);
     }
     // By the rules of now: the leader believes this node, whoever has asked it.

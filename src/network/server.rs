@@ -169,7 +169,7 @@ pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
 /// If the listener can't be used or threads can't be started.
 pub fn start(
     listener: TcpListener,
-    service: Service,
+    service: Arc<Service>,
     options: &HttpOptions,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
@@ -179,7 +179,7 @@ pub fn start(
 /// [`start`], with the time that clients may take.
 pub(super) fn start_with(
     listener: TcpListener,
-    service: Service,
+    service: Arc<Service>,
     options: &HttpOptions,
     patience: Patience,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,

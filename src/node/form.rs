@@ -3,6 +3,7 @@
 //!
 //! A node that belongs to a cluster does none of it, so that the options can stay where it is started from.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -27,7 +28,7 @@ const INTRODUCTION: Duration = Duration::from_secs(3);
 const REMOVED_FOR: Duration = Duration::from_secs(5);
 
 /// Begins on `runtime`, which ends it with the node.
-pub(super) fn start(config: &Config, service: &Service, runtime: &Handle) {
+pub(super) fn start(config: &Config, service: &Arc<Service>, runtime: &Handle) {
     let Some(etcd) = config.etcd.clone() else { return };
     let (service, quiet) = (service.clone(), quiet_rounds(config.election_timeout_max));
     runtime.spawn(async move {
@@ -37,7 +38,7 @@ pub(super) fn start(config: &Config, service: &Service, runtime: &Handle) {
 }
 
 /// Waits until the node behind `service` was removed from its cluster.
-pub(super) async fn removed(service: Service) {
+pub(super) async fn removed(service: Arc<Service>) {
     let mut since = None;
     loop {
         if !service.is_removed() {
@@ -58,7 +59,7 @@ fn quiet_rounds(election_timeout_max: Duration) -> u32 {
     u32::try_from(quiet.as_millis().div_ceil(PAUSE.as_millis())).unwrap_or(u32::MAX)
 }
 
-async fn become_member(service: &Service, etcd: &EtcdNode, quiet: u32) {
+async fn become_member(service: &Arc<Service>, etcd: &EtcdNode, quiet: u32) {
     let (mut gathered, mut obstacles) = (None, Obstacles::default());
     while !service.is_member() {
         // One that has a log only has to apply it.
@@ -83,7 +84,7 @@ async fn become_member(service: &Service, etcd: &EtcdNode, quiet: u32) {
 /// # Errors
 /// The obstacles.
 async fn gather(
-    service: &Service,
+    service: &Arc<Service>,
     plan: &Plan,
     gathered: &mut Option<(Gathering, u32)>,
     quiet: u32,
@@ -99,7 +100,7 @@ async fn gather(
 }
 
 /// Says that clients are served, as soon as they are.
-async fn announce(service: &Service, etcd: &EtcdNode) {
+async fn announce(service: &Arc<Service>, etcd: &EtcdNode) {
     while service.ready().await.is_err() {
         tokio::time::sleep(PAUSE).await;
     }

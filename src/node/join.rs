@@ -3,6 +3,7 @@
 //! A node that belongs to a cluster never asks, so that the option can stay where the node is started
 //! from. One that was removed would come back by itself otherwise.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -18,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const REMINDER: Duration = Duration::from_secs(60);
 
 /// Asks on `runtime`, which ends it with the node.
-pub(super) fn start(config: &Config, service: &Service, runtime: &Handle) {
+pub(super) fn start(config: &Config, service: &Arc<Service>, runtime: &Handle) {
     if config.join.is_empty() {
         return;
     }
@@ -27,7 +28,7 @@ pub(super) fn start(config: &Config, service: &Service, runtime: &Handle) {
     runtime.spawn(async move { run(&service, &addrs, votes).await });
 }
 
-async fn run(service: &Service, addrs: &[String], votes: bool) {
+async fn run(service: &Arc<Service>, addrs: &[String], votes: bool) {
     match service.is_initialized().await {
         Ok(false) => tracing::info!(?addrs, "this node belongs to no cluster yet and asks to be taken in"),
         Ok(true) => {
@@ -59,7 +60,7 @@ async fn run(service: &Service, addrs: &[String], votes: bool) {
 ///
 /// # Errors
 /// All obstacles, in the words of their addresses.
-async fn ask(service: &Service, addrs: &[String], votes: bool) -> Result<(), String> {
+async fn ask(service: &Arc<Service>, addrs: &[String], votes: bool) -> Result<(), String> {
     let (mut own, mut others) = (Vec::new(), Vec::new());
     for addr in addrs {
         match service.apply_at(addr, votes).await {

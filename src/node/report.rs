@@ -1,5 +1,6 @@
 //! The reports on a node to whoever supervises its process.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::service::Service;
@@ -13,7 +14,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Tells the supervisor when the node serves, and from then on how it is, as long as Raft answers.
 /// `finds_cluster` is true for a node that comes to a cluster without its operator.
-pub(super) async fn run(service: Service, finds_cluster: bool) {
+pub(super) async fn run(service: Arc<Service>, finds_cluster: bool) {
     if !supervisor::is_there() {
         return;
     }

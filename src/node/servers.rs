@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, select_all};
@@ -16,7 +17,7 @@ use crate::service::Service;
 
 /// The parts of a node that servers stand before.
 pub(super) struct Behind<'a> {
-    pub(super) service: &'a Service,
+    pub(super) service: &'a Arc<Service>,
     pub(super) inbound: &'a Inbound,
     pub(super) etcd: &'a EtcdApi,
     /// The TLS of all of them.
@@ -59,9 +60,9 @@ impl Servers {
                     raft_routes(config);
                     etcd_routes(config);
                 };
-                Some(network::start(listener, Service::clone(service), options, routes)?)
+                Some(network::start(listener, Arc::clone(service), options, routes)?)
             }
-            Some(listener) => Some(network::start(listener, Service::clone(service), options, etcd_routes)?),
+            Some(listener) => Some(network::start(listener, Arc::clone(service), options, etcd_routes)?),
             None => None,
         };
         let (mut servers, mut files) = (Vec::new(), Vec::new());

@@ -6,6 +6,7 @@
 //! node need be there by then.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -18,11 +19,17 @@ use crate::{Member, NodeId, StoredMembership};
 
 impl Service {
     /// Adds a learner and waits until it has caught up, and then votes if it is to.
-    pub(super) async fn add_learner_here(&self, id: NodeId, addr: &str, votes: bool) -> Result<(), Error> {
-        self.take_in_here(id, addr, votes).await?;
+    pub(super) async fn add_learner_here(
+        &self,
+        id: NodeId,
+        addr: &str,
+        votes: bool,
+        patience: Duration,
+    ) -> Result<(), Error> {
+        self.take_in_here(id, addr, votes, patience).await?;
         self.wait_caught_up(id).await?;
         if votes && !coming_voters(&self.view().membership).contains(&id) {
-            self.promote_here(id).await?;
+            self.promote_here(id, patience).await?;
         }
         Ok(())
     }
@@ -51,7 +58,13 @@ impl Service {
     }
 
     /// Makes a node a learner, unless it is a member, and does not wait for it to catch up.
-    pub(super) async fn take_in_here(&self, id: NodeId, addr: &str, votes: bool) -> Result<(), Error> {
+    pub(super) async fn take_in_here(
+        &self,
+        id: NodeId,
+        addr: &str,
+        votes: bool,
+        patience: Duration,
+    ) -> Result<(), Error> {
         let Some(introduction) = self.examine(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.view().membership.get_node(&id).is_some();
         // A member that lost its folder is let in by `joining.rs`.
@@ -65,10 +78,10 @@ impl Service {
             return Ok(());
         }
         let adding = || {
-            let (raft, addr) = (self.inner.raft.clone(), addr.to_owned());
+            let (raft, addr) = (self.raft.clone(), addr.to_owned());
             async move { raft.add_learner(id, Member { addr }, false).await }
         };
-        self.committed(adding, "adding the learner").await
+        self.committed(adding, "adding the learner", patience).await
     }
 
     /// Refuses a node that can't be a member of this cluster, by what it says of itself.
@@ -78,7 +91,7 @@ impl Service {
         addr: &str,
         introduction: &Introduction,
     ) -> Result<(), Error> {
-        let ours = self.inner.data.belonging().map(|it| it.cluster_id.to_string());
+        let ours = self.data.belonging().map(|it| it.cluster_id.to_string());
         match &introduction.cluster_id {
             Some(theirs) if Some(theirs) != ours.as_ref() => Err(Error::Conflict {
                 code: "wrong_node",
@@ -99,14 +112,14 @@ impl Service {
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
-        let patience = self.inner.options.catch_up_timeout;
+        let patience = self.options.catch_up_timeout;
         let deadline = Instant::now() + patience;
         // Beyond where the log ended when the node was let in, which it has to reach before it votes.
         let (wanted, _) = self.progress_of(id);
         loop {
             self.require_leadership()?;
             let (last, matched) = self.progress_of(id);
-            let has_applied = self.inner.store.applied_index().load(Ordering::Acquire) > 0;
+            let has_applied = self.store.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= wanted && lacks_little(matched, last) {
                 return Ok(());
             }

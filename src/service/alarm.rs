@@ -55,7 +55,7 @@ impl Caller {
     /// # Errors
     /// When no leader confirms in time.
     pub async fn alarms(&self) -> Result<(i64, Vec<Alarm>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.service.deadline()).await?;
+        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
         Ok((self.service.revision(), self.service.known_alarms()))
     }
 }
@@ -67,14 +67,14 @@ impl Service {
             AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
             AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
         };
-        let alarms: BTreeSet<_> = self.inner.store.store().alarms().into_iter().map(named).collect();
+        let alarms: BTreeSet<_> = self.store.store().alarms().into_iter().map(named).collect();
         alarms.into_iter().collect()
     }
 
     /// Refuses a read of data that may be damaged. After the state is as recent as it must be:
     /// whoever was told that the alarm is raised reads nothing any more.
     pub(super) fn refuse_if_corrupt(&self) -> Result<(), Error> {
-        match self.inner.store.store().alarm_of(AlarmKind::Corrupt) {
+        match self.store.store().alarm_of(AlarmKind::Corrupt) {
             Some(Alarm { member, .. }) => Err(Error::Corrupt { member }),
             None => Ok(()),
         }

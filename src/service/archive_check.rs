@@ -9,7 +9,7 @@
 mod restore;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvorum_archive::{ArchiveError, Check};
@@ -37,18 +37,14 @@ const OLDEST_FIGURES: Duration = Duration::from_secs(3_600);
 
 /// Tests the archive, once in each `interval`, until Raft ends or there is no `service` any more. The
 /// service is asked for anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(
-    service: impl Fn() -> Option<Service> + Send,
-    interval: Duration,
-    mut view: watch::Receiver<View>,
-) {
+pub(super) async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiver<View>) {
     let usual = (interval / LOOKS).max(LEAST_PAUSE);
     let mut pause = usual.min(SOON);
     loop {
         if tokio::time::timeout(pause, ended(&mut view)).await.is_ok() {
             return;
         }
-        let Some(turn) = service().map(|node| Turn::of(&node)) else { return };
+        let Some(turn) = service.upgrade().map(|node| Turn::of(&node)) else { return };
         let is_settled = match &turn {
             // It belongs to no cluster yet.
             None => false,
@@ -92,16 +88,16 @@ struct Turn {
 impl Turn {
     /// `None` if the node belongs to no cluster.
     fn of(service: &Service) -> Option<Self> {
-        let (inner, view, node) = (&service.inner, service.view(), service.node_id());
+        let (view, node) = (service.view(), service.node_id());
         let is_member = view.membership.get_node(&node).is_some();
         Some(Self {
             node,
             site: service.archive_site()?,
             makes_tests: is_member && makes_tests(view.state, view.membership.nodes().count()),
-            folder: inner.data.root().to_owned(),
-            space: Arc::clone(&inner.space),
-            surveys: Arc::clone(&inner.surveys),
-            runtime: inner.runtime.clone(),
+            folder: service.data.root().to_owned(),
+            space: Arc::clone(&service.space),
+            surveys: Arc::clone(&service.surveys),
+            runtime: service.runtime.clone(),
         })
     }
 

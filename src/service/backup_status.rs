@@ -103,28 +103,27 @@ impl Caller {
     /// When that is not allowed. A target that can't be reached is part of the answer.
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
         self.ask(Request::Look).await?;
-        Ok(self.service.backup_status().await)
+        Ok(self.service.backup_status(self.patience()).await)
     }
 }
 
 impl Service {
     /// The archive of the cluster; `None` if the node ships to none, or belongs to no cluster yet.
     pub(super) fn archive_site(&self) -> Option<Site> {
-        let (config, cluster_id) = self.inner.options.archive.clone().zip(self.cluster_id())?;
-        Some(Site { config, cluster_id: self.inner.archivist.figures().line.unwrap_or(cluster_id) })
+        let (config, cluster_id) = self.options.archive.clone().zip(self.cluster_id())?;
+        Some(Site { config, cluster_id: self.archivist.figures().line.unwrap_or(cluster_id) })
     }
 
-    async fn backup_status(&self) -> BackupStatus {
-        let inner = &self.inner;
+    async fn backup_status(&self, patience: Duration) -> BackupStatus {
         let mut status = BackupStatus { cluster_id: self.cluster_id(), ..BackupStatus::default() };
-        let Some(config) = &inner.options.archive else { return status };
+        let Some(config) = &self.options.archive else { return status };
         status.target = Some(config.target.clone());
         let found = match self.archive_site() {
             // There is an answer also where the target gives none.
             Some(site) => {
                 status.cluster_id = Some(site.cluster_id.clone());
-                let deadline = Instant::now() + self.patience() / 2;
-                inner.surveys.look(&site, Duration::ZERO, deadline, &inner.runtime).await
+                let deadline = Instant::now() + patience / 2;
+                self.surveys.look(&site, Duration::ZERO, deadline, &self.runtime).await
             }
             None => Found::default(),
         };
@@ -132,7 +131,7 @@ impl Service {
         (status.last_moment_ms, status.lag_ms) = (last_moment, Some(self.archive_lag_ms(last_moment)));
         let Found { survey, last_check, failure } = found;
         let unknown = survey.is_none().then(|| "the archive is being listed; ask again soon".to_owned());
-        let figures = inner.archivist.figures();
+        let figures = self.archivist.figures();
         status.failure = figures.failure.or(failure).or(unknown);
         status.fault = figures.fault;
         status.last_check = last_check.and_then(TestRestore::of);
@@ -147,7 +146,7 @@ impl Service {
 
     /// The last moment that is in the archive, in milliseconds of Unix time, as far as this node knows.
     fn last_archived_ms(&self, found: &Found) -> Option<u64> {
-        let shipped = self.inner.archivist.figures().last_shipped_ms;
+        let shipped = self.archivist.figures().last_shipped_ms;
         let seen = found.survey.as_ref().and_then(|survey| survey.windows.last());
         let last = seen.map_or(0, |window| window.to.time_ms).max(shipped);
         (last > 0).then_some(last)
@@ -155,17 +154,17 @@ impl Service {
 
     /// How long ago that was. As long as there is none, nothing has been archived since the node started.
     fn archive_lag_ms(&self, last_moment: Option<u64>) -> u64 {
-        let since_start = || u64::try_from(self.inner.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let lag = |last| self.inner.archivist.figures().lag_ms(last, unix_ms());
+        let since_start = || u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let lag = |last| self.archivist.figures().lag_ms(last, unix_ms());
         last_moment.map_or_else(since_start, lag)
     }
 
     /// The figures of the archive, if there is one.
     pub(super) fn backup_figures(&self, out: &mut Figures) {
-        if self.inner.options.archive.is_none() {
+        if self.options.archive.is_none() {
             return;
         }
-        let (shipped, found) = (self.inner.archivist.figures(), self.inner.surveys.latest());
+        let (shipped, found) = (self.archivist.figures(), self.surveys.latest());
         let lag = self.archive_lag_ms(self.last_archived_ms(&found)) / 1_000;
         out.gauge("backup_lag_seconds", "How long ago the last moment was that is in the archive", lag);
         let has_fault = u64::from(shipped.fault.is_some());

@@ -56,9 +56,9 @@ impl Caller {
     /// # Errors
     /// When that is not allowed, the node does not catch up in time, or there is no place.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupPlace, Error> {
-        self.look(Request::BackUp, consistency, self.service.deadline()).await?;
+        self.look(Request::BackUp, consistency, self.deadline()).await?;
         // The places of snapshots for etcd: each may keep as much of the disk as the state takes.
-        let place = Arc::clone(&self.service.inner.exports).try_acquire_owned();
+        let place = Arc::clone(&self.service.exports).try_acquire_owned();
         let place = place.map_err(|_| Error::Overloaded { node: self.node_id() })?;
         Ok(BackupPlace { caller: self.clone(), place })
     }
@@ -77,10 +77,10 @@ impl BackupPlace {
         let Self { caller, place } = self;
         let service = &caller.service;
         let (node, cluster) = (service.node_id(), service.cluster_id().unwrap_or_default());
-        let (store, space) = (service.inner.store.clone(), Arc::clone(&service.inner.space));
+        let (store, space) = (service.store.clone(), Arc::clone(&service.space));
         let (begun, beginning) = oneshot::channel();
         let (next, pieces) = mpsc::channel(PIECES_AHEAD);
-        service.inner.runtime.spawn_blocking(move || {
+        service.runtime.spawn_blocking(move || {
             // Given back once the copy is gone.
             let _place = place;
             let copied = copy(&store, node, cluster);

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use kvorum_jwt::Claims;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::OnceCell;
-use tokio::time::Instant;
 
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
@@ -27,8 +26,9 @@ use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
 use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn};
 use crate::config::{CallKind, Limits};
+use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::inflight::{AnswerBytes, Holder, InflightBytes};
+use crate::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::keyspace::KeyRange;
 use crate::mvcc::Room;
 use crate::visits::Visit;
@@ -36,7 +36,11 @@ use crate::visits::Visit;
 /// Somebody who asks; clones ask for the same one.
 #[derive(Clone)]
 pub struct Caller {
-    pub(super) service: Service,
+    pub(super) service: Arc<Service>,
+    /// Its turn among others.
+    asker: KnownHolder,
+    /// How long it waits for an answer.
+    patience: Duration,
     /// `None` if it has shown nothing, as most have where authentication is off.
     shown: Option<Arc<Shown>>,
     /// The request that it makes, where one takes note of them.
@@ -125,7 +129,7 @@ impl Shown {
 /// A read that has begun.
 pub(super) struct Reading<'a> {
     /// The time until which it may last.
-    pub(super) deadline: Instant,
+    pub(super) deadline: Deadline,
     /// The rules when it began, if authentication was on.
     rules: Option<Arc<Rules>>,
     _place: Place<'a>,
@@ -133,15 +137,23 @@ pub(super) struct Reading<'a> {
 
 impl Service {
     /// The caller who shows these credentials. They are looked at with its first request.
-    pub fn caller(&self, credentials: Credentials) -> Caller {
-        let secrets = [self.inner.options.cluster_secret.as_ref(), self.inner.operator_token.get()];
-        let signed = self.inner.options.signed_tokens.as_ref();
+    pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
+        let secrets = [self.options.cluster_secret.as_ref(), self.operator_token.get()];
+        let signed = self.options.signed_tokens.as_ref();
         let Credentials { by_tls, from, reads_only, .. } = credentials;
         let shown = Shown::of(credentials, secrets.into_iter().flatten().map(String::as_str), signed);
-        let service = self.clone();
-        service.asker.set(from.map(Holder::at).unwrap_or_default());
-        let shown = shown.map(Arc::new);
-        Caller { service, shown, visit: None, by_tls, from, reads_only, stays: None, goes_on: false }
+        Caller {
+            service: Arc::clone(self),
+            asker: from.map(Holder::at).unwrap_or_default().into(),
+            patience: self.patience(),
+            shown: shown.map(Arc::new),
+            visit: None,
+            by_tls,
+            from,
+            reads_only,
+            stays: None,
+            goes_on: false,
+        }
     }
 }
 
@@ -150,7 +162,7 @@ impl Caller {
     /// leaves in doubt what has certainly not happened.
     #[must_use]
     pub fn within(self, patience: Duration) -> Self {
-        Self { service: self.service.within(patience), ..self }
+        Self { patience: patience.min(self.service.patience()), ..self }
     }
 
     /// The same caller, who goes away after this time, if that was said. Its front ends the request then; a
@@ -160,15 +172,24 @@ impl Caller {
         Self { stays: time, ..self }
     }
 
-    /// How long it waits for the answer to a write.
+    /// How long its requests may take.
     pub(super) fn patience(&self) -> Duration {
-        let patience = self.service.patience();
-        self.stays.map_or(patience, |stays| stays.min(patience))
+        self.patience
+    }
+
+    /// When a request of its that begins now must be answered.
+    pub(super) fn deadline(&self) -> Deadline {
+        Deadline::after(self.patience)
+    }
+
+    /// How long it will be there to hear an answer.
+    pub(super) fn stays(&self) -> Duration {
+        self.stays.map_or(self.patience, |stays| stays.min(self.patience))
     }
 
     /// The caller, as far as it is known, among all who hold a part of what is in flight.
     pub fn holder(&self) -> Holder {
-        self.service.asker.get()
+        self.asker.get()
     }
 
     /// Takes a place among the calls of this kind, which `author` asks for, until what this gives is dropped.
@@ -176,12 +197,12 @@ impl Caller {
     /// # Errors
     /// [`Error::Overloaded`] or [`Error::Throttled`] when there is none for it.
     pub(super) fn enter(&self, calls: CallKind, author: &Author) -> Result<Place<'_>, Error> {
-        let load = &self.service.inner.load;
+        let load = &self.service.load;
         if self.goes_on {
             return Ok(load.go_on(calls));
         }
         if let Author::User { name, at: _ } = author {
-            self.service.asker.set(Holder::user(name));
+            self.asker.set(Holder::user(name));
         }
         load.enter(calls, Asker { author, from: self.from, holder: self.holder() })
     }
@@ -195,7 +216,7 @@ impl Caller {
     /// The bytes that its answers count among.
     pub(super) fn inflight(&self) -> Arc<InflightBytes> {
         let own = self.visit.as_ref().and_then(|visit| visit.inflight());
-        own.unwrap_or_else(|| Arc::clone(self.service.inner.load.bytes_of(self.holder())))
+        own.unwrap_or_else(|| Arc::clone(self.service.load.bytes_of(self.holder())))
     }
 
     /// The id of the node that is asked.
@@ -261,14 +282,14 @@ impl Caller {
     /// [`AccessRefusal::Anonymous`], [`AccessRefusal::InvalidToken`] or
     /// [`AccessRefusal::WrongPassword`], and when none of them can be found out.
     pub async fn refuse_strangers(&self) -> Result<(), Error> {
-        let store = &self.service.inner.store;
+        let store = &self.service.store;
         if !store.rules().is_enabled() {
             return Ok(());
         }
         if self.shown.is_none() {
             return Err(AccessRefusal::Anonymous.into());
         }
-        self.prove(self.service.deadline()).await?;
+        self.prove(self.deadline()).await?;
         match self.author(&store.rules()) {
             Err(refusal @ AccessRefusal::InvalidToken) => Err(refusal.into()),
             // The rest depends on what is asked for.
@@ -278,7 +299,7 @@ impl Caller {
 
     /// Whether this node knows the token, if there is one and the node must know it by now.
     fn knows_token(&self, shown: &Shown) -> Option<bool> {
-        let store = &self.service.inner.store;
+        let store = &self.service.store;
         let (is_known, must_be) = match shown.token.as_ref()? {
             Token::Known { fingerprint, from } => {
                 // Before the look: a login may be applied between the two.
@@ -299,7 +320,7 @@ impl Caller {
     /// uses meanwhile, and ends with the user's rights.
     #[must_use]
     pub fn lasting(&self) -> Self {
-        let author = self.author(&self.service.inner.store.rules()).ok();
+        let author = self.author(&self.service.store.rules()).ok();
         let named = author.filter(|author| matches!(author, Author::User { .. }));
         let shown = named.map(|author| Arc::new(Shown { author: Some(author), ..Shown::default() }));
         let shown = shown.or_else(|| self.shown.clone());
@@ -322,7 +343,7 @@ impl Caller {
         }
         match (&shown.token, &shown.login) {
             (Some(Token::Known { fingerprint, from: _ }), _) => {
-                let found = self.service.inner.store.tokens().find(fingerprint, StdInstant::now());
+                let found = self.service.store.tokens().find(fingerprint, StdInstant::now());
                 let (name, at) = found.ok_or(AccessRefusal::InvalidToken)?;
                 Ok(Author::User { name, at })
             }
@@ -350,7 +371,7 @@ impl Caller {
     /// [`Error::Access`] if not. [`Error::Unauthorized`] when it needs the cluster's secret, which
     /// is all that protects management and backups while authentication is off.
     pub(super) fn check(&self, request: Request<'_>) -> Result<Author, Error> {
-        let store = &self.service.inner.store;
+        let store = &self.service.store;
         let rules = store.rules();
         let author = self.author(&rules);
         if let Some(visit) = &self.visit {
@@ -381,7 +402,7 @@ impl Caller {
         if self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
             return Ok(());
         }
-        let has_secret = self.service.inner.options.cluster_secret.is_some();
+        let has_secret = self.service.options.cluster_secret.is_some();
         if has_secret && matches!(request, Request::Manage | Request::BackUp) {
             return Err(Error::Unauthorized(
                 "this call needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
@@ -400,10 +421,10 @@ impl Caller {
 
     /// Waits until this node can tell who it is: it may not know of a login yet that another one has
     /// answered, and a password takes its time.
-    async fn prove(&self, deadline: Instant) -> Result<(), Error> {
+    async fn prove(&self, deadline: Deadline) -> Result<(), Error> {
         let is_proven = |shown: &&Arc<Shown>| shown.is_secret || shown.author.is_some();
         let Some(shown) = self.shown.as_ref().filter(|shown| !is_proven(shown)) else { return Ok(()) };
-        if !self.service.inner.store.rules().is_enabled() {
+        if !self.service.store.rules().is_enabled() {
             return Ok(());
         }
         if shown.token.is_some() {
@@ -423,17 +444,17 @@ impl Caller {
         Ok(())
     }
 
-    async fn verify(&self, name: &str, password: &str, deadline: Instant) -> Result<u64, Error> {
+    async fn verify(&self, name: &str, password: &str, deadline: Deadline) -> Result<u64, Error> {
         let service = &self.service;
         if let Some(at) = service.recall_password(name, password) {
             return Ok(at);
         }
-        let rules = service.inner.store.rules_now();
+        let rules = service.store.rules_now();
         match service.verify_password(name, password, deadline).await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
                 service.wait_for(Consistency::Linearizable, deadline).await?;
-                if Arc::ptr_eq(&rules, &service.inner.store.rules_now()) {
+                if Arc::ptr_eq(&rules, &service.store.rules_now()) {
                     return Err(refusal.into());
                 }
                 service.verify_password(name, password, deadline).await
@@ -447,17 +468,17 @@ impl Caller {
     /// # Errors
     /// As [`Self::check`].
     pub(super) async fn ask(&self, request: Request<'_>) -> Result<Author, Error> {
-        self.ask_until(self.service.deadline(), request).await
+        self.ask_until(self.deadline(), request).await
     }
 
     /// The same, with a time until which it must be known who asks.
-    pub(super) async fn ask_until(&self, deadline: Instant, request: Request<'_>) -> Result<Author, Error> {
+    pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
         loop {
             // Before the caller proves who it is: while authentication is off, nobody has to.
-            let was_on = self.service.inner.store.rules().is_enabled();
+            let was_on = self.service.store.rules().is_enabled();
             self.prove(deadline).await?;
             let checked = self.check(request);
-            let is_on = self.service.inner.store.rules().is_enabled();
+            let is_on = self.service.store.rules().is_enabled();
             if checked.is_ok() || was_on || !is_on {
                 let author = checked?;
                 // Last, for they say more of the node than a stranger is told.
@@ -517,9 +538,9 @@ impl Caller {
         request: Request<'_>,
         consistency: Consistency,
     ) -> Result<Reading<'_>, Error> {
-        let deadline = self.service.deadline();
+        let deadline = self.deadline();
         // Before they judge, so that no change of them is missed.
-        let rules = Some(self.service.inner.store.rules()).filter(|rules| rules.is_enabled());
+        let rules = Some(self.service.store.rules()).filter(|rules| rules.is_enabled());
         let rules = rules.map(|rules| Arc::clone(&rules));
         let calls = kind_of_read(request);
         let mut place = None;
@@ -536,7 +557,7 @@ impl Caller {
             None => self.enter(calls, &author)?,
         };
         self.service.refuse_if_corrupt()?;
-        self.service.inner.heat.note(request);
+        self.service.heat.note(request);
         Ok(Reading { deadline, rules, _place: place })
     }
 
@@ -547,7 +568,7 @@ impl Caller {
     /// As [`Self::check`].
     pub(super) async fn end_read(&self, request: Request<'_>, reading: &Reading<'_>) -> Result<(), Error> {
         let is_settled = {
-            let rules = self.service.inner.store.rules();
+            let rules = self.service.store.rules();
             !rules.is_enabled() || reading.rules.as_ref().is_some_and(|before| Arc::ptr_eq(before, &rules))
         };
         if is_settled { Ok(()) } else { self.ask_until(reading.deadline, request).await.map(drop) }
@@ -558,7 +579,7 @@ impl Caller {
         &self,
         request: Request<'_>,
         consistency: Consistency,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(), Error> {
         if consistency != Consistency::Local {
             self.ask_early(deadline, request).await?;
@@ -569,7 +590,7 @@ impl Caller {
     }
 
     /// The author, before this node has heard of all rules; `None` if it may not know yet that it is allowed.
-    async fn ask_early(&self, deadline: Instant, request: Request<'_>) -> Result<Option<Author>, Error> {
+    async fn ask_early(&self, deadline: Deadline, request: Request<'_>) -> Result<Option<Author>, Error> {
         match self.ask_until(deadline, request).await {
             Ok(author) => Ok(Some(author)),
             Err(Error::Access(AccessRefusal::Denied)) => Ok(None),
@@ -604,7 +625,7 @@ impl Caller {
     }
 
     async fn begin(&self, request: Request<'_>) -> Result<Author, Error> {
-        let deadline = self.service.deadline();
+        let deadline = self.deadline();
         match self.ask_until(deadline, request).await {
             // This node may not know yet that it is allowed.
             Err(Error::Access(AccessRefusal::Denied)) => {

@@ -6,6 +6,7 @@
 //! majority, so that one which never comes does no harm.
 
 use std::collections::BTreeMap;
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -32,12 +33,12 @@ const MAX_AWAITED: usize = 100;
 const MAX_URL_BYTES: usize = 1_024;
 
 /// Keeps the cards right; ends when Raft does, or when there is no `service` any more.
-pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, mut view: watch::Receiver<View>) {
+pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
     // The obstacles of awaited members that the log has told of.
     let mut told = BTreeMap::new();
     // Nothing but the end of Raft ends this wait.
     while tokio::time::timeout(PAUSE, view.wait_for(|_| false)).await.is_err() {
-        let Some(service) = service() else { return };
+        let Some(service) = service.upgrade() else { return };
         if service.can_change_cards() {
             service.keep_own_card().await;
             if service.is_leader() {
@@ -50,8 +51,8 @@ pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, mut view: 
 impl Service {
     /// The cards that this node knows of.
     pub(super) fn member_cards(&self) -> MemberCards {
-        stored_cards(&self.inner.store.store()).unwrap_or_else(|error| {
-            self.inner.store.note_damage(&error);
+        stored_cards(&self.store.store()).unwrap_or_else(|error| {
+            self.store.note_damage(&error);
             MemberCards::new()
         })
     }
@@ -68,7 +69,7 @@ impl Service {
 
     /// The card of this node, which is a member at `addr`; `None` if it was started without one.
     pub(super) fn own_card(&self, addr: &str) -> Option<MemberCard> {
-        let card = self.inner.options.card.clone()?;
+        let card = self.options.card.clone()?;
         // A member keeps its address for life, whatever it is started with later.
         let is_there = |url: &String| place_of(url) == addr || url.starts_with("unix");
         let is_right = card.peer_urls.iter().any(is_there);
@@ -126,7 +127,7 @@ impl Service {
             // Whoever does not run yet does not answer.
             let Ok(known) = self.probe(ANY_NODE, addr).await else { continue };
             let request = ManageRequest::TakeIn { id: known.node_id, addr: addr.to_owned(), votes };
-            match self.manage(request).await {
+            match self.manage(request, self.patience()).await {
                 Ok(_) => tracing::info!(node = known.node_id, addr, "a member that was awaited has come"),
                 Err(error) => {
                     let obstacle = error.to_string();
@@ -196,7 +197,7 @@ impl Caller {
     }
 
     async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
-        let outcome = self.service.write(Command::of(Write::Member(change))).await?;
+        let outcome = self.service.write(Command::of(Write::Member(change)), self.deadline()).await?;
         if outcome.result != OutcomeResult::Nothing {
             return Err(self.service.unexpected("a change of a member's card"));
         }

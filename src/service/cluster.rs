@@ -53,11 +53,11 @@ impl Service {
             code: "already_initialized",
             message: format!("node {mine} already belongs to a cluster; to add nodes use /add-learner"),
         };
-        let _one_at_a_time = self.inner.management.lock().await;
-        if self.is_initialized().await? || self.inner.data.belonging().is_some_and(|it| it.adopted) {
+        let _one_at_a_time = self.management.lock().await;
+        if self.is_initialized().await? || self.data.belonging().is_some_and(|it| it.adopted) {
             return Err(already());
         }
-        if let Some(cluster) = self.inner.suffrage.claimed_by() {
+        if let Some(cluster) = self.suffrage.claimed_by() {
             return Err(Error::Conflict {
                 code: "already_initialized",
                 message: format!(
@@ -66,8 +66,8 @@ impl Service {
             });
         }
         // An earlier attempt may have ended between the steps below: it is taken up again.
-        let founding = &self.inner.founding;
-        let begun = self.inner.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
+        let founding = &self.founding;
+        let begun = self.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
         let members = self.check_first_members(members, begun).await?;
         let cluster_id = if let Some(cluster_id) = begun {
             cluster_id
@@ -80,7 +80,7 @@ impl Service {
         // node, and the other ends there.
         for (id, member) in &members {
             if *id == mine {
-                self.inner.data.found(cluster_id).map_err(|error| {
+                self.data.found(cluster_id).map_err(|error| {
                     let is_founded = matches!(error, DataDirError::OtherCluster { .. });
                     let internal = || Error::Internal { node: mine, reason: error.to_string() };
                     if is_founded { already() } else { internal() }
@@ -90,7 +90,7 @@ impl Service {
                 self.invite(&known, &member.addr, cluster_id, None).await?;
             }
         }
-        match self.inner.raft.initialize(members).await {
+        match self.raft.initialize(members).await {
             Ok(()) => {}
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Err(already()),
             Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
@@ -104,13 +104,13 @@ impl Service {
         // So that the next call finds a leader, and a majority knows who the members are: the
         // others, which were only invited, could do nothing if this node lost its folder now.
         // Without a majority the cluster is initialized all the same.
-        let (mut view, mut applied) = (self.inner.view.clone(), self.inner.store.watch_applied());
+        let (mut view, mut applied) = (self.view.clone(), self.store.watch_applied());
         let settled = async {
             let _ = view.wait_for(|view| view.leader.is_some()).await;
             // The leader's first entry, which comes after the one that names the members.
             let _ = applied.wait_for(|applied| *applied > 0).await;
         };
-        let _ = tokio::time::timeout(self.inner.options.request_timeout, settled).await;
+        let _ = tokio::time::timeout(self.options.request_timeout, settled).await;
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Service {
     /// # Errors
     /// When Raft has stopped.
     pub async fn is_initialized(&self) -> Result<bool, Error> {
-        let initialized = self.inner.raft.is_initialized().await;
+        let initialized = self.raft.is_initialized().await;
         initialized.map_err(|fatal| Error::Internal { node: self.node_id(), reason: fatal.to_string() })
     }
 
@@ -131,7 +131,7 @@ impl Service {
     ) -> Result<BTreeMap<NodeId, Member>, Error> {
         let mine = self.node_id();
         if members.is_empty() {
-            let addr = self.inner.options.advertise_addr.clone();
+            let addr = self.options.advertise_addr.clone();
             return Ok(BTreeMap::from([(mine, Member { addr })]));
         }
         let mut checked = BTreeMap::new();
@@ -169,9 +169,14 @@ impl Service {
     ///
     /// # Errors
     /// [`Error::CatchUp`] when it takes too long: the learner stays and goes on.
-    pub(super) async fn add_learner(&self, id: NodeId, addr: String) -> Result<(), Error> {
+    pub(super) async fn add_learner(
+        &self,
+        id: NodeId,
+        addr: String,
+        patience: Duration,
+    ) -> Result<(), Error> {
         check_member(id, &addr)?;
-        self.manage(ManageRequest::AddLearner { id, addr, votes: false }).await.map(|_| ())
+        self.manage(ManageRequest::AddLearner { id, addr, votes: false }, patience).await.map(|_| ())
     }
 
     /// Adds the node at `addr` as a learner, waits until it has caught up, and has it vote then if it
@@ -185,22 +190,23 @@ impl Service {
         id: Option<NodeId>,
         addr: String,
         votes: bool,
+        patience: Duration,
     ) -> Result<NodeId, Error> {
         let id = if let Some(id) = id {
             id
         } else {
-            let introduction = self.await_newcomer(&addr).await?;
+            let introduction = self.await_newcomer(&addr, patience).await?;
             // Before its id is compared with those of members: another cluster has the same ones.
             self.check_newcomer(introduction.node_id, &addr, &introduction)?;
             introduction.node_id
         };
         check_member(id, &addr)?;
-        self.manage(ManageRequest::AddLearner { id, addr, votes }).await.map(|_| id)
+        self.manage(ManageRequest::AddLearner { id, addr, votes }, patience).await.map(|_| id)
     }
 
     /// Asks the node at `addr` who it is, which may have been started a moment ago.
-    async fn await_newcomer(&self, addr: &str) -> Result<Introduction, Error> {
-        let deadline = self.deadline();
+    async fn await_newcomer(&self, addr: &str, patience: Duration) -> Result<Introduction, Error> {
+        let deadline = Instant::now() + patience;
         loop {
             match self.identify(addr).await {
                 Err(Error::Unavailable { .. }) if Instant::now() < deadline => {
@@ -218,21 +224,26 @@ impl Service {
     /// # Errors
     /// When the set is empty, names unknown nodes, or no majority of it is
     /// reachable and `force` is off.
-    pub(super) async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
+    pub(super) async fn change_membership(
+        &self,
+        voters: BTreeSet<NodeId>,
+        force: bool,
+        patience: Duration,
+    ) -> Result<(), Error> {
         if voters.is_empty() {
             return Err(Error::Invalid(
                 "the set of voters is empty; a cluster needs at least one".to_owned(),
             ));
         }
-        self.manage(ManageRequest::ChangeMembership { voters, force }).await.map(|_| ())
+        self.manage(ManageRequest::ChangeMembership { voters, force }, patience).await.map(|_| ())
     }
 
     /// Makes a learner that has caught up a voter.
     ///
     /// # Errors
     /// When it is no learner or is too far behind.
-    pub(super) async fn promote(&self, id: NodeId) -> Result<(), Error> {
-        self.manage(ManageRequest::Promote { id }).await.map(|_| ())
+    pub(super) async fn promote(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
+        self.manage(ManageRequest::Promote { id }, patience).await.map(|_| ())
     }
 
     /// Removes a voter or learner. A `successor`, which is a learner that has caught up, gets its
@@ -246,24 +257,31 @@ impl Service {
         id: NodeId,
         successor: Option<NodeId>,
         force: bool,
+        patience: Duration,
     ) -> Result<(), Error> {
-        self.manage(ManageRequest::RemoveMember { id, successor, force }).await.map(|_| ())
+        self.manage(ManageRequest::RemoveMember { id, successor, force }, patience).await.map(|_| ())
     }
 
     /// Carries a management call out here or on the leader.
-    pub(super) async fn manage(&self, request: ManageRequest) -> Result<ManageResponse, Error> {
-        let mut deadline = self.deadline();
+    pub(super) async fn manage(
+        &self,
+        request: ManageRequest,
+        patience: Duration,
+    ) -> Result<ManageResponse, Error> {
+        let mut deadline = Instant::now() + patience;
         let end = Instant::now() + 2 * self.longest_change();
         let mut may_be_done = false;
-        let mut view = self.inner.view.clone();
+        let mut view = self.view.clone();
         loop {
             let begun = Instant::now();
             let leader = view.borrow_and_update().leader_addr();
             let error = match leader {
-                Some((id, _)) if id == self.node_id() => match self.manage_here(request.clone()).await {
-                    Ok(response) => return Ok(response),
-                    Err(error) => error,
-                },
+                Some((id, _)) if id == self.node_id() => {
+                    match self.manage_here(request.clone(), patience).await {
+                        Ok(response) => return Ok(response),
+                        Err(error) => error,
+                    }
+                }
                 Some((id, addr)) => match self.manage_there(&request, id, &addr).await {
                     Ok(response) => return Ok(response),
                     Err(error) => error,
@@ -280,7 +298,7 @@ impl Service {
             // with that, and needs time of its own.
             if matches!(error, Error::NotLeader { .. }) && begun.elapsed() >= ON_THE_WAY {
                 may_be_done = true;
-                deadline = deadline.max(end.min(self.deadline()));
+                deadline = deadline.max(end.min(Instant::now() + patience));
             }
             let may_retry = matches!(error, Error::NotLeader { .. } | Error::Unavailable { .. });
             // One that leads without a majority refuses too, and Raft logs that as an error each time.
@@ -300,7 +318,7 @@ impl Service {
 
     /// How long the leader may take for a change of the members.
     fn longest_change(&self) -> Duration {
-        self.inner.options.catch_up_timeout.max(CHANGE_TIMEOUT)
+        self.options.catch_up_timeout.max(CHANGE_TIMEOUT)
     }
 
     /// Has another node carry a management call out: the leader, but for what any node does.
@@ -314,7 +332,6 @@ impl Service {
             .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
         let patience = self.longest_change() + FORWARD_MARGIN;
         let answer = self
-            .inner
             .transport
             .call_as(Purpose::Forward, target, addr, "/manage", JSON, body.into(), patience)
             .await
@@ -335,14 +352,14 @@ impl Service {
 
     /// Carries out a management call that a peer forwarded. Never forwards again.
     pub async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
-        match self.manage_here(request).await {
+        match self.manage_here(request, self.patience()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node_id(), error)),
         }
     }
 
     /// Carries a management call out, as the leader unless it is about this node alone.
-    async fn manage_here(&self, request: ManageRequest) -> Result<ManageResponse, Error> {
+    async fn manage_here(&self, request: ManageRequest, patience: Duration) -> Result<ManageResponse, Error> {
         if let ManageRequest::SeekVote { seeks } = request {
             return self.seek_vote(seeks).map(|()| ManageResponse::Done);
         }
@@ -363,21 +380,25 @@ impl Service {
         {
             return Ok(ManageResponse::Done);
         }
-        let Ok(_one_at_a_time) = self.inner.management.try_lock() else {
+        let Ok(_one_at_a_time) = self.management.try_lock() else {
             return Err(in_progress());
         };
         // A new cluster raises its feature level just when the next nodes are to join: that is no
         // change that anybody made, and over soon.
-        let _members = self.inner.members.lock().await;
+        let _members = self.members.lock().await;
         match request {
-            ManageRequest::AddLearner { id, addr, votes } => self.add_learner_here(id, &addr, votes).await?,
-            ManageRequest::TakeIn { id, addr, votes } => self.take_in_here(id, &addr, votes).await?,
-            ManageRequest::ChangeMembership { voters, force } => {
-                self.change_voters_here(voters, force).await?;
+            ManageRequest::AddLearner { id, addr, votes } => {
+                self.add_learner_here(id, &addr, votes, patience).await?
             }
-            ManageRequest::Promote { id } => self.promote_here(id).await?,
+            ManageRequest::TakeIn { id, addr, votes } => {
+                self.take_in_here(id, &addr, votes, patience).await?
+            }
+            ManageRequest::ChangeMembership { voters, force } => {
+                self.change_voters_here(voters, force, patience).await?;
+            }
+            ManageRequest::Promote { id } => self.promote_here(id, patience).await?,
             ManageRequest::RemoveMember { id, successor, force } => {
-                self.remove_here(id, successor, force).await?;
+                self.remove_here(id, successor, force, patience).await?;
             }
             ManageRequest::TransferLeader { to } => {
                 return Ok(ManageResponse::Leader(self.transfer_here(to).await?));
@@ -393,7 +414,7 @@ impl Service {
     }
 
     pub(super) fn require_leadership(&self) -> Result<(), Error> {
-        let view = self.inner.view.borrow();
+        let view = self.view.borrow();
         if view.state == ServerState::Leader {
             return Ok(());
         }
@@ -416,9 +437,14 @@ impl Service {
         }
     }
 
-    async fn change_voters_here(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
+    async fn change_voters_here(
+        &self,
+        voters: BTreeSet<NodeId>,
+        force: bool,
+        patience: Duration,
+    ) -> Result<(), Error> {
         self.prepare_for(&voters, force).await?;
-        self.change(ChangeMembers::ReplaceAllVoters(voters), "changing the membership").await
+        self.change(ChangeMembers::ReplaceAllVoters(voters), "changing the membership", patience).await
     }
 
     /// Sees to it that the cluster can go on with these voters, and that this node can leave if it is none
@@ -469,7 +495,7 @@ impl Service {
         })
     }
 
-    pub(super) async fn promote_here(&self, id: NodeId) -> Result<(), Error> {
+    pub(super) async fn promote_here(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
         let membership = self.view().membership;
         let mut voters = coming_voters(&membership);
         if voters.contains(&id) {
@@ -482,7 +508,7 @@ impl Service {
         voters.insert(id);
         self.prepare_for(&voters, false).await?;
         // Only this one: a change that was left alone may have come to its end since the look above.
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), "promoting the learner").await
+        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), "promoting the learner", patience).await
     }
 
     /// Refuses a learner as a voter that still lacks much of the log, or does not answer: majorities would
@@ -507,7 +533,13 @@ impl Service {
     /// none waits for the dead one or the new one, and a further failure does no more harm meanwhile
     /// than it would now. If the new one were promoted first, the majority of four voters would be
     /// three: with one of them dead, all that are left.
-    async fn remove_here(&self, id: NodeId, successor: Option<NodeId>, force: bool) -> Result<(), Error> {
+    async fn remove_here(
+        &self,
+        id: NodeId,
+        successor: Option<NodeId>,
+        force: bool,
+        patience: Duration,
+    ) -> Result<(), Error> {
         let membership = self.view().membership;
         if membership.get_node(&id).is_none() {
             return Err(Error::NotFound(format!("node {id} is not a member")));
@@ -522,7 +554,7 @@ impl Service {
         // Among the former voters too, if a change that takes it out was left half done.
         if !membership.voter_ids().any(|voter| voter == id) {
             let learner = BTreeSet::from([id]);
-            return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner").await;
+            return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner", patience).await;
         }
         let mut voters = coming_voters(&membership);
         let successor = successor.filter(|successor| !voters.contains(successor));
@@ -538,15 +570,15 @@ impl Service {
         // Only these two, as above.
         let coming = ChangeMembers::AddVoterIds(successor.into_iter().collect());
         let leaving = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-        self.change(ChangeMembers::Batch(vec![coming, leaving]), "removing the voter").await
+        self.change(ChangeMembers::Batch(vec![coming, leaving]), "removing the voter", patience).await
     }
 
-    async fn change(&self, change: Change, what: &str) -> Result<(), Error> {
+    async fn change(&self, change: Change, what: &str, patience: Duration) -> Result<(), Error> {
         let changing = || {
-            let (raft, change) = (self.inner.raft.clone(), change.clone());
+            let (raft, change) = (self.raft.clone(), change.clone());
             async move { raft.change_membership(change, false).await }
         };
-        self.committed(changing, what).await
+        self.committed(changing, what, patience).await
     }
 
     /// Proposes `change` and waits until it is committed. It goes on also when nobody waits
@@ -555,15 +587,20 @@ impl Service {
     /// A leader can't change the membership before an entry of its own term is
     /// committed, and with it what its predecessor left. Right after an election,
     /// and so after `init`, that takes a moment, which is waited for here.
-    pub(super) async fn committed<T, F>(&self, change: impl Fn() -> F, what: &str) -> Result<(), Error>
+    pub(super) async fn committed<T, F>(
+        &self,
+        change: impl Fn() -> F,
+        what: &str,
+        patience: Duration,
+    ) -> Result<(), Error>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>> + Send + 'static,
     {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        let settled_by = self.deadline();
+        let settled_by = Instant::now() + patience;
         loop {
-            let going_on = self.inner.runtime.spawn(change());
+            let going_on = self.runtime.spawn(change());
             let Ok(ended) = tokio::time::timeout_at(deadline, going_on).await else {
                 return Err(Error::StillRunning(format!(
                     "{what} did not commit within {CHANGE_TIMEOUT:?}; it goes on and may still do so, see GET /v1/members"

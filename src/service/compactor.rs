@@ -10,6 +10,7 @@
 //! etcd. Clients may compact as they like besides.
 
 use std::collections::VecDeque;
+use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -34,14 +35,10 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 
 /// Follows `view` and ends when Raft does, or when there is no `service` any more. It is asked for
 /// anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(
-    service: impl Fn() -> Option<Service> + Send,
-    kept: KeptHistory,
-    mut view: watch::Receiver<View>,
-) {
+pub(super) async fn run(service: Weak<Service>, kept: KeptHistory, mut view: watch::Receiver<View>) {
     let mut notes = Notes { kept, taken: VecDeque::new() };
     loop {
-        let Some(node) = service() else { return };
+        let Some(node) = service.upgrade() else { return };
         let due = node.take_note(&mut notes);
         if let Some(revision) = due.filter(|_| node.is_leader())
             && let Err(error) = node.compact_as_leader(revision).await
@@ -101,7 +98,7 @@ impl Notes {
 impl Service {
     /// Takes a note of this node's state, and answers the revision to compact to, if there is one.
     fn take_note(&self, notes: &mut Notes) -> Option<i64> {
-        let store = self.inner.store.store();
+        let store = self.store.store();
         let (revision, compacted) = (store.revision(), store.compacted_revision());
         // After the look, so that nothing counts as older than it is.
         notes.take(revision, compacted, Instant::now())
@@ -110,24 +107,24 @@ impl Service {
     /// Compacts to `revision` if a majority confirms that this node leads.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
         // It would be refused each time, and take its place in the log.
-        if let Some(alarm) = self.inner.store.store().alarm_of(AlarmKind::Corrupt) {
+        if let Some(alarm) = self.store.store().alarm_of(AlarmKind::Corrupt) {
             let reason = format!("nothing is compacted: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }
-        self.inner.read_index.get_as_leader().await?;
+        self.read_index.get_as_leader().await?;
         // It needs a right once callers are asked who they are. Members of an older release know no
         // author, and no users.
         let has_authors = self.feature_level() >= NAMED_LEVEL;
         let author = if has_authors { Author::Operator } else { Author::Anyone };
         let command = Command::of(Write::Compact { revision }).by(author);
-        let deadline = Instant::now() + self.inner.options.request_timeout;
+        let deadline = self.deadline();
         let outcome = self.propose(command.encode(), deadline).await?;
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             // A client may have been faster.
             let is_done = matches!(rejection, Rejection::Compacted { .. });
             return if is_done { Ok(()) } else { Err(ForwardError::Unavailable(rejection.to_string())) };
         }
-        RequestCounters::add(&self.inner.counters.auto_compactions);
+        RequestCounters::add(&self.counters.auto_compactions);
         tracing::info!(revision, "compacted the history before this revision");
         Ok(())
     }

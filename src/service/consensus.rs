@@ -21,6 +21,7 @@ use super::write_queue::{Answer, WriteQueue};
 use crate::access::{AccessRefusal, Author, Request};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Proposal, Rejection, Write};
 use crate::config::CallKind;
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
@@ -44,17 +45,17 @@ impl Caller {
         self.service.check_limits(&command)?;
         let author = self.begin_write(&command).await?;
         let entered = self.enter_write(&command, &author);
-        let _place = entered.inspect_err(|refusal| self.service.inner.counters.refuse_write(refusal))?;
-        self.service.inner.heat.note(Request::Write(&command));
+        let _place = entered.inspect_err(|refusal| self.service.counters.refuse_write(refusal))?;
+        self.service.heat.note(Request::Write(&command));
         if author != Author::Anyone || !self.has_shown_something() {
-            return self.service.write(command.by(author)).await;
+            return self.service.write(command.by(author), self.deadline()).await;
         }
-        match self.service.write(command.clone().by(author)).await {
+        match self.service.write(command.clone().by(author), self.deadline()).await {
             // This node did not know yet that callers are asked who they are.
             Err(Error::Access(AccessRefusal::Anonymous)) => {
-                self.service.wait_for(Consistency::Linearizable, self.service.deadline()).await?;
+                self.service.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 let author = self.begin_write(&command).await?;
-                self.service.write(command.by(author)).await
+                self.service.write(command.by(author), self.deadline()).await
             }
             written => written,
         }
@@ -73,11 +74,11 @@ impl Caller {
         if self.goes_on {
             return self.enter(CallKind::Writes, author);
         }
-        let entered = match self.service.refuse_late(self.patience()) {
+        let entered = match self.service.refuse_late(self.stays()) {
             Ok(()) => self.enter(CallKind::Writes, author),
             Err(refusal) => Err(refusal),
         };
-        let store = &self.service.inner.store;
+        let store = &self.service.store;
         if entered.is_err()
             && !command.write.may_add()
             && store.store().alarm_of(AlarmKind::NoSpace).is_some()
@@ -90,11 +91,11 @@ impl Caller {
 
 impl Service {
     /// The same for a command whose author is known to be allowed to ask for it, or this node.
-    pub(super) async fn write(&self, command: Command) -> Result<Outcome, Error> {
-        let counters = &self.inner.counters;
+    pub(super) async fn write(&self, command: Command, deadline: Deadline) -> Result<Outcome, Error> {
+        let counters = &self.counters;
         RequestCounters::add(&counters.writes);
         let begun = Instant::now();
-        let result = self.write_inner(&command).await;
+        let result = self.write_inner(&command, deadline).await;
         match &result {
             Ok(_) => counters.write_times.observe(begun.elapsed()),
             Err(error) => counters.write_failures.add(error),
@@ -102,10 +103,9 @@ impl Service {
         result
     }
 
-    async fn write_inner(&self, command: &Command) -> Result<Outcome, Error> {
-        let _permit = self.inner.waiting_writes.take(1).map_err(|reason| self.no_place(reason))?;
+    async fn write_inner(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
+        let _permit = self.waiting_writes.take(1).map_err(|reason| self.no_place(reason))?;
         let proposal = command.encode();
-        let deadline = self.deadline();
         self.check_feature_level(&proposal, deadline).await?;
         if let Write::Txn(_) = command.write {
             self.check_size(&proposal)?;
@@ -113,7 +113,7 @@ impl Service {
         self.refuse_without_room(command, deadline).await?;
         self.refuse_beyond_quota(command, deadline).await?;
         let outcome = self.commit_by(&proposal, deadline).await?;
-        self.inner.load.count_answered(1);
+        self.load.count_answered(1);
         match outcome.result {
             OutcomeResult::Rejected(rejection) => Err(self.refusal(rejection, outcome.revision)),
             OutcomeResult::Nothing
@@ -131,13 +131,12 @@ impl Service {
     /// Refuses a write whose caller has no `patience` for all those before it. It would only end with an
     /// unknown fate, and hold up the others.
     fn refuse_late(&self, patience: Duration) -> Result<(), Error> {
-        let inner = &self.inner;
-        let ahead = inner.waiting_writes.taken() + inner.forwarded_writes.taken();
-        let leaders = inner.counters.leader_changes.load(Ordering::Relaxed);
-        match inner.load.expected(ahead, leaders) {
+        let ahead = self.waiting_writes.taken() + self.forwarded_writes.taken();
+        let leaders = self.counters.leader_changes.load(Ordering::Relaxed);
+        match self.load.expected(ahead, leaders) {
             // Without a leader they wait for the next one, who may be there soon.
-            Some(expected) if expected > patience && inner.view.borrow().leader.is_some() => {
-                Err(inner.load.too_late(expected, patience))
+            Some(expected) if expected > patience && self.view.borrow().leader.is_some() => {
+                Err(self.load.too_late(expected, patience))
             }
             Some(_) | None => Ok(()),
         }
@@ -146,7 +145,7 @@ impl Service {
     /// Waits until all writes that came through this node are answered, but no longer than
     /// `patience`. New ones are refused from now on.
     pub async fn finish_writes(&self, patience: Duration) {
-        let (own, forwarded) = (&self.inner.waiting_writes, &self.inner.forwarded_writes);
+        let (own, forwarded) = (&self.waiting_writes, &self.forwarded_writes);
         tokio::join!(own.finish(patience), forwarded.finish(patience));
     }
 
@@ -218,14 +217,14 @@ impl Service {
 
     /// Refuses what members of an older release could not apply. In a cluster that has just been
     /// founded they agree within moments, which are waited for.
-    async fn check_feature_level(&self, proposal: &Proposal, deadline: Instant) -> Result<(), Error> {
+    async fn check_feature_level(&self, proposal: &Proposal, deadline: Deadline) -> Result<(), Error> {
         let needed = proposal.feature_level();
         if needed <= self.feature_level() {
             return Ok(());
         }
-        let mut applied = self.inner.store.watch_applied();
+        let mut applied = self.store.watch_applied();
         let risen = applied.wait_for(|_| needed <= self.feature_level());
-        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, risen).await {
+        if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, risen).await {
             return Ok(());
         }
         let agreed = self.feature_level();
@@ -252,13 +251,13 @@ impl Service {
     }
 
     /// Commits and applies `proposal`, wherever the leader is.
-    pub(super) async fn commit_by(&self, proposal: &Proposal, deadline: Instant) -> Result<Outcome, Error> {
+    pub(super) async fn commit_by(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
         self.on_leader(deadline, || async {
             if self.is_leader() {
                 self.propose(proposal.clone(), deadline).await
             } else {
-                RequestCounters::add(&self.inner.counters.writes_forwarded);
-                self.hand_over(&self.inner.forwarder, proposal.clone(), deadline).await
+                RequestCounters::add(&self.counters.writes_forwarded);
+                self.hand_over(&self.forwarder, proposal.clone(), deadline).await
             }
         })
         .await
@@ -269,25 +268,25 @@ impl Service {
     /// leader is known and after a pause otherwise.
     pub(super) async fn on_leader<T, F>(
         &self,
-        deadline: Instant,
+        deadline: Deadline,
         mut attempt: impl FnMut() -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, ForwardError>>,
     {
-        let mut view = self.inner.view.clone();
+        let mut view = self.view.clone();
         let (mut failure, mut pause) = (None, RETRY_PAUSE);
         loop {
             // Others can serve the client, who would wait here in vain.
-            self.inner.readiness.refuse_if_left_out()?;
+            self.readiness.refuse_if_left_out()?;
             // An attempt that begins too late to be answered could only turn
             // "not carried out" into "unknown".
-            if Instant::now() >= deadline {
+            if deadline.has_passed() {
                 let reason = failure.unwrap_or_else(|| "its time was up before it began".to_owned());
                 return Err(Error::Unavailable { reason, retry_after: RETRY_AFTER });
             }
             view.borrow_and_update();
-            let has_leader = self.inner.view.borrow().leader.is_some();
+            let has_leader = self.view.borrow().leader.is_some();
             failure = Some(if has_leader {
                 match attempt().await {
                     Ok(value) => return Ok(value),
@@ -303,7 +302,7 @@ impl Service {
             } else {
                 self.why_no_leader()
             });
-            pause = wait_to_retry(&mut view, pause, deadline).await.ok_or_else(|| {
+            pause = wait_to_retry(&mut view, pause, deadline.at).await.ok_or_else(|| {
                 let reason = "the node is stopping".to_owned();
                 Error::Unavailable { reason, retry_after: RETRY_AFTER }
             })?;
@@ -311,8 +310,8 @@ impl Service {
     }
 
     fn why_no_leader(&self) -> String {
-        let Some(cluster) = self.inner.suffrage.claimed_by() else {
-            return why_no_leader(&self.inner.view.borrow(), self.node_id());
+        let Some(cluster) = self.suffrage.claimed_by() else {
+            return why_no_leader(&self.view.borrow(), self.node_id());
         };
         format!(
             "node {} has lost its data folder; a leader of cluster {cluster} lets it in again once a majority of the other members runs",
@@ -324,33 +323,27 @@ impl Service {
     pub(super) async fn propose(
         &self,
         proposal: Proposal,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        if self.inner.store.is_void() {
+        if self.store.is_void() {
             // Nothing that rests on it may be asked for, by this node's own tasks either.
             return Err(ForwardError::Unavailable(
                 "the leader has lost its state, and hands over".to_owned(),
             ));
         }
-        self.hand_over(&self.inner.proposer, proposal, deadline).await
+        self.hand_over(&self.proposer, proposal, deadline).await
     }
 
-    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Instant) -> Answer {
+    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Deadline) -> Answer {
         let handing_over = async { to.put(proposal)?.answer().await };
-        tokio::time::timeout_at(deadline, handing_over)
-            .await
-            .unwrap_or_else(|_| Err(ForwardError::Unknown(self.timed_out())))
-    }
-
-    fn timed_out(&self) -> String {
-        format!("no answer within {:?}", self.patience())
+        tokio::time::timeout_at(deadline.at, handing_over).await.unwrap_or_else(|_| Err(unanswered(deadline)))
     }
 
     /// Carries out what a peer forwarded. Never forwards again.
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
             ForwardRequest::Write(proposals) => {
-                let results = if let Some(reason) = self.inner.soundness.trouble() {
+                let results = if let Some(reason) = self.soundness.trouble() {
                     // The outcomes would come from its own data.
                     vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
                 } else if self.is_stranger(sender) {
@@ -359,17 +352,17 @@ impl Service {
                     self.propose_forwarded(proposals).await
                 };
                 // Read when all of them have their outcome, which they get once applied.
-                let applied_index = self.inner.store.applied_index().load(Ordering::Acquire);
+                let applied_index = self.store.applied_index().load(Ordering::Acquire);
                 ForwardResponse::Write { results, applied_index }
             }
             ForwardRequest::ReadIndex => {
-                let confirmed = self.inner.read_index.get_as_leader().await;
+                let confirmed = self.read_index.get_as_leader().await;
                 // Only a leader that was confirmed knows who is a member.
                 let is_stranger = confirmed.is_ok() && self.is_stranger(sender);
                 ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { confirmed })
             }
             ForwardRequest::Committed => {
-                let committed = self.inner.read_index.committed_lately();
+                let committed = self.read_index.committed_lately();
                 let is_stranger = committed.is_ok() && self.is_stranger(sender);
                 ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { committed })
             }
@@ -379,7 +372,7 @@ impl Service {
     /// True if a node that calls this one, the leader, is no member. It is sent nothing, and would
     /// wait in vain until it has applied what is done for it.
     fn is_stranger(&self, sender: Sender) -> bool {
-        let view = self.inner.view.borrow();
+        let view = self.view.borrow();
         view.state == ServerState::Leader
             && sender.node.is_some_and(|node| view.membership.get_node(&node).is_none())
     }
@@ -392,7 +385,7 @@ impl Service {
             return vec![Err(ForwardError::Unavailable(reason)); count];
         }
         let permits = u32::try_from(count).unwrap_or(u32::MAX);
-        let _permit = match self.inner.forwarded_writes.take(permits) {
+        let _permit = match self.forwarded_writes.take(permits) {
             Ok(permit) => permit,
             Err(reason) => {
                 return vec![Err(ForwardError::Unavailable(self.no_place(reason).to_string())); count];
@@ -401,20 +394,20 @@ impl Service {
         let deadline = self.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {
-            pending.push(self.inner.proposer.put(proposal));
+            pending.push(self.proposer.put(proposal));
         }
         let mut results = Vec::with_capacity(count);
         let mut room = MAX_FORWARDED_ANSWERS;
         for pending in pending {
             let answer = match pending {
-                Ok(pending) => tokio::time::timeout_at(deadline, pending.answer())
+                Ok(pending) => tokio::time::timeout_at(deadline.at, pending.answer())
                     .await
-                    .unwrap_or_else(|_| Err(ForwardError::Unknown(self.timed_out()))),
+                    .unwrap_or_else(|_| Err(unanswered(deadline))),
                 Err(stopping) => Err(stopping),
             };
             results.push(answer.map(|outcome| fit_in(outcome, &mut room)));
         }
-        self.inner.load.count_answered(results.iter().filter(|result| result.is_ok()).count());
+        self.load.count_answered(results.iter().filter(|result| result.is_ok()).count());
         results
     }
 }
@@ -448,6 +441,11 @@ fn fit_in(outcome: Outcome, room: &mut usize) -> Outcome {
     }
     let revision = outcome.revision;
     Outcome { revision, result: OutcomeResult::Rejected(Rejection::AnswerForgotten { revision }) }
+}
+
+/// The fate of a write that had no answer by its deadline.
+fn unanswered(deadline: Deadline) -> ForwardError {
+    ForwardError::Unknown(format!("no answer within {:?}", deadline.patience))
 }
 
 #[cfg(test)]

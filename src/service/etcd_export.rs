@@ -43,7 +43,7 @@ pub(super) fn places() -> Arc<Semaphore> {
 
 /// A place for a snapshot that is to be made.
 pub struct EtcdExport {
-    service: Service,
+    service: Arc<Service>,
     place: OwnedSemaphorePermit,
 }
 
@@ -87,10 +87,10 @@ impl Service {
     ///
     /// # Errors
     /// [`Error::Overloaded`] when there is none.
-    pub(super) fn etcd_export(&self) -> Result<EtcdExport, Error> {
-        let place = Arc::clone(&self.inner.exports).try_acquire_owned();
+    pub(super) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
+        let place = Arc::clone(&self.exports).try_acquire_owned();
         let place = place.map_err(|_| Error::Overloaded { node: self.node_id() })?;
-        Ok(EtcdExport { service: self.clone(), place })
+        Ok(EtcdExport { service: Arc::clone(self), place })
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
@@ -122,8 +122,8 @@ impl EtcdExport {
         let abandoned = Arc::new(AtomicBool::new(false));
         let _abandon = Abandon(Arc::clone(&abandoned));
         let members = service.etcd_members();
-        let store = service.inner.store.clone();
-        let making = service.inner.runtime.spawn_blocking(move || {
+        let store = service.store.clone();
+        let making = service.runtime.spawn_blocking(move || {
             let dir = store.snapshots_dir();
             let file =
                 |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.next_snapshot_name()));

@@ -5,6 +5,7 @@
 //! needs is the cluster's. The level is part of the replicated state and never goes down; a
 //! node that does not understand it is not taken in as a member and does not start.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,10 +21,10 @@ const PAUSE: Duration = Duration::from_secs(5);
 
 /// Follows `view` and ends when Raft does, when there is no `service` any more, or when the
 /// level is the highest that this node understands.
-pub(super) async fn run(service: impl Fn() -> Option<Service>, mut view: watch::Receiver<View>) {
+pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
-        let Some(service) = service() else { return };
-        if service.feature_level() >= service.inner.options.feature_level {
+        let Some(service) = service.upgrade() else { return };
+        if service.feature_level() >= service.options.feature_level {
             return;
         }
         service.raise_feature_level().await;
@@ -35,14 +36,14 @@ pub(super) async fn run(service: impl Fn() -> Option<Service>, mut view: watch::
 impl Service {
     /// The feature level that all members have agreed on.
     pub fn feature_level(&self) -> u8 {
-        self.inner.store.store().feature_level()
+        self.store.store().feature_level()
     }
 
     /// Asks all members what they understand, and raises the level to what all do.
     async fn raise_feature_level(&self) {
         // Meanwhile nobody joins who would not be asked: here by the lock, through another
         // leader by the term.
-        let Ok(_no_other_change) = self.inner.members.try_lock() else { return };
+        let Ok(_no_other_change) = self.members.try_lock() else { return };
         let view = self.view();
         if view.state != ServerState::Leader {
             return;
@@ -52,7 +53,7 @@ impl Service {
         let others = members.into_iter().filter(|id| *id != self.node_id());
         let asked = others.map(|id| async move { self.probe_member(id).await.map(|it| it.feature_level) });
         let Ok(levels) = join_all(asked).await.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        let level = levels.into_iter().fold(self.inner.options.feature_level, u8::min);
+        let level = levels.into_iter().fold(self.options.feature_level, u8::min);
         if level <= self.feature_level() {
             return;
         }

@@ -30,8 +30,9 @@ use super::write_places::WritePlaces;
 use super::write_queue::WriteQueue;
 use crate::command::{Idempotency, MemberCard};
 use crate::config::{ArchiveConfig, KeptHistory, Limits, Plan};
+use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::inflight::{InflightBytes, KnownHolder};
+use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::{Suffrage, Transport};
@@ -105,17 +106,8 @@ pub struct ServiceOptions {
     pub peers_speak_tls: bool,
 }
 
-/// The node's service; clones share it.
-#[derive(Clone)]
+/// The node's service.
 pub struct Service {
-    pub(super) inner: Arc<Inner>,
-    /// How long whoever asks waits for an answer, if that was said.
-    patience: Option<Duration>,
-    /// The caller, who has a turn among others: nobody in particular for what the node does itself.
-    pub(super) asker: KnownHolder,
-}
-
-pub(super) struct Inner {
     pub(super) raft: Raft,
     pub(super) log: RocksLogStore,
     pub(super) store: StateMachineStore,
@@ -181,65 +173,43 @@ pub(super) type MoreFigures = Box<dyn Fn(&mut Figures) + Send + Sync>;
 pub(super) type CertificateDays = Box<dyn Fn() -> i64 + Send + Sync>;
 
 impl Service {
-    pub(super) fn of(inner: Arc<Inner>) -> Self {
-        Self { inner, patience: None, asker: KnownHolder::default() }
-    }
-
-    /// The same service for somebody who waits no longer than `patience`. A later answer is never
-    /// heard, and only leaves in doubt what has certainly not happened.
-    #[must_use]
-    pub(super) fn within(self, patience: Duration) -> Self {
-        Self { patience: Some(patience), ..self }
-    }
-
-    /// How long a request may take.
-    pub(super) fn patience(&self) -> Duration {
-        let longest = self.inner.options.request_timeout;
-        self.patience.map_or(longest, |patience| patience.min(longest))
-    }
-
-    /// When a request that begins now must be answered.
-    pub(super) fn deadline(&self) -> tokio::time::Instant {
-        tokio::time::Instant::now() + self.patience()
-    }
-
     /// This node's id.
     pub fn node_id(&self) -> NodeId {
-        self.inner.data.node_id()
+        self.data.node_id()
     }
 
     /// Lets whoever has `token` do everything on this node; the first call counts.
     pub fn trust_operator(&self, token: String) {
         // Once for a node, at its start.
-        let _ = self.inner.operator_token.set(token);
+        let _ = self.operator_token.set(token);
     }
 
     /// Begins the visits of clients' requests, where users have limits or an access log is kept.
     pub fn visits(&self) -> Option<&Visits> {
-        self.inner.options.visits.as_ref()
+        self.options.visits.as_ref()
     }
 
     /// Shows what `figures` adds among this node's metrics; the first call counts.
     pub fn show_figures(&self, figures: impl Fn(&mut Figures) + Send + Sync + 'static) {
         // Once for a node, at its start.
-        let _ = self.inner.more_figures.set(Box::new(figures));
+        let _ = self.more_figures.set(Box::new(figures));
     }
 
     /// Shows in the node's status for how many `days` its certificates are still valid; the first call
     /// counts.
     pub fn show_certificates(&self, days: impl Fn() -> i64 + Send + Sync + 'static) {
         // Once for a node, at its start.
-        let _ = self.inner.certificate_days.set(Box::new(days));
+        let _ = self.certificate_days.set(Box::new(days));
     }
 
     /// The URL at which members reach one of them.
     pub fn peer_url(&self, addr: &str) -> String {
-        url(self.inner.options.peers_speak_tls, addr)
+        url(self.options.peers_speak_tls, addr)
     }
 
     /// The URL at which clients reach a member that is configured as this one is.
     pub(super) fn client_url(&self, addr: &str) -> String {
-        url(self.inner.options.clients_speak_tls, addr)
+        url(self.options.clients_speak_tls, addr)
     }
 
     /// Ends all watches, and tells their clients that this node stops.
@@ -247,12 +217,12 @@ impl Service {
     /// # Cancel safety
     /// They are ended by the first poll; only the waiting for the last ones is lost.
     pub async fn end_watches(&self) {
-        self.inner.watch.stop().await;
+        self.watch.stop().await;
     }
 
     /// Sizes that requests must keep.
     pub fn limits(&self) -> &Limits {
-        &self.inner.options.limits
+        &self.options.limits
     }
 
     /// Makes a client's token part of a command.
@@ -268,17 +238,27 @@ impl Service {
                 token.len()
             )));
         }
-        let ttl = u64::try_from(self.inner.options.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl = u64::try_from(self.options.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
         Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
     }
 
     pub(super) fn view(&self) -> View {
-        self.inner.view.borrow().clone()
+        self.view.borrow().clone()
     }
 
     /// True if this node leads, as far as it knows without asking anyone.
     pub fn is_leader(&self) -> bool {
-        self.inner.view.borrow().state == ServerState::Leader
+        self.view.borrow().state == ServerState::Leader
+    }
+
+    /// How long a request may take, unless its caller waits less.
+    pub(super) fn patience(&self) -> Duration {
+        self.options.request_timeout
+    }
+
+    /// When such a request must be answered if it begins now.
+    pub(super) fn deadline(&self) -> Deadline {
+        Deadline::after(self.patience())
     }
 }
 

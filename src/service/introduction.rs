@@ -159,7 +159,7 @@ impl Service {
     /// When the greeting does not prove the secret, the node can't take part, or Raft has
     /// stopped.
     pub async fn introduce(&self, greeting: Greeting) -> Result<Introduction, Error> {
-        let secret = self.inner.options.cluster_secret.as_deref();
+        let secret = self.options.cluster_secret.as_deref();
         match secret {
             Some(secret) if !is_proven(greeting.proven_by(secret), greeting.proof.as_deref()) => {
                 self.warn_of_secret(
@@ -179,7 +179,7 @@ impl Service {
             let cluster_id = cluster_id
                 .parse()
                 .map_err(|error| Error::Invalid(format!("{cluster_id:?} is no id of a cluster: {error}")))?;
-            self.inner.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
+            self.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
                     JoinError::Restarted => "wrong_node",
                     JoinError::Folder(_) => "wrong_cluster",
@@ -188,22 +188,22 @@ impl Service {
             })?;
         }
         let initialized = self.is_initialized().await?;
-        let belonging = self.inner.data.belonging();
+        let belonging = self.data.belonging();
         let mut introduction = Introduction {
             node_id: self.node_id(),
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
             initialized,
-            feature_level: self.inner.options.feature_level,
-            run: self.inner.suffrage.run().to_owned(),
-            seeks_vote: self.inner.candidacy.seeks(),
+            feature_level: self.options.feature_level,
+            run: self.suffrage.run().to_owned(),
+            seeks_vote: self.candidacy.seeks(),
             holding: self.holding(),
-            abstains: belonging.is_none() || self.inner.suffrage.may_vote().is_err(),
+            abstains: belonging.is_none() || self.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
             roster: belonging
-                .filter(|_| secret.is_some() || !self.inner.store.rules().is_enabled())
+                .filter(|_| secret.is_some() || !self.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.view().membership)),
-            plan: self.inner.options.plan.as_ref().map(|plan| plan.key.clone()),
-            is_missed: self.inner.suffrage.claimed_by().is_some(),
+            plan: self.options.plan.as_ref().map(|plan| plan.key.clone()),
+            is_missed: self.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
             proof: None,
@@ -214,23 +214,22 @@ impl Service {
 
     /// The part of the cluster's data that this node has, if others may rely on it.
     fn holding(&self) -> Option<Holding> {
-        let inner = &self.inner;
         // No copy may go while copies differ and nobody knows which is right.
-        if !self.is_sound() || inner.soundness.is_undecided() {
+        if !self.is_sound() || self.soundness.is_undecided() {
             return None;
         }
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
         Some(Holding {
-            log_end: index(inner.log.end()),
-            applied: inner.store.applied_index().load(Ordering::Acquire),
+            log_end: index(self.log.end()),
+            applied: self.store.applied_index().load(Ordering::Acquire),
             members: index(*self.view().membership.log_id()),
-            leader: inner.readiness.leader(),
+            leader: self.readiness.leader(),
         })
     }
 
     /// Says in the log that secrets differ. Anybody can cause it, so not too often.
     fn warn_of_secret(&self, what: &str) {
-        let mut warned = self.inner.warned_of_secret.lock();
+        let mut warned = self.warned_of_secret.lock();
         if warned.is_none_or(|then| then.elapsed() >= WARNING_PAUSE) {
             *warned = Some(Instant::now());
             tracing::warn!("{what}; start all nodes of a cluster with the same --cluster-secret-file");
@@ -243,8 +242,8 @@ impl Service {
         addr: &str,
         invitation: Option<Invitation>,
     ) -> Result<Introduction, CallError> {
-        let secret = self.inner.options.cluster_secret.as_deref();
-        greet(&self.inner.transport, &self.inner.data, secret, id, addr, invitation).await
+        let secret = self.options.cluster_secret.as_deref();
+        greet(&self.transport, &self.data, secret, id, addr, invitation).await
     }
 
     /// Asks the node at `addr` who it is; refused there unless it is node `id`.

@@ -8,6 +8,7 @@
 //! answers nobody before it is let in.
 
 use std::collections::BTreeSet;
+use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -27,11 +28,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Lets members in that say that they belong to no cluster. Ends when Raft does, or when
 /// there is no `service` any more.
-pub(super) async fn run(
-    service: impl Fn() -> Option<Service>,
-    transport: Transport,
-    mut view: watch::Receiver<View>,
-) {
+pub(super) async fn run(service: Weak<Service>, transport: Transport, mut view: watch::Receiver<View>) {
     // Members of which the log says already that they can't be let in.
     let mut outside = BTreeSet::new();
     loop {
@@ -39,7 +36,7 @@ pub(super) async fn run(
             strangers = transport.strangers() => strangers,
             _ = view.wait_for(|_| false) => return,
         };
-        let Some(service) = service() else { return };
+        let Some(service) = service.upgrade() else { return };
         let membership = service.view().membership;
         for id in strangers.into_iter().filter(|_| service.is_leader()) {
             let Some(member) = membership.get_node(&id) else { continue };
@@ -83,22 +80,21 @@ impl Service {
     pub(super) async fn let_in(&self, known: &Introduction, addr: &str) -> Result<(), Error> {
         let not_leader = || Error::NotLeader { node: self.node_id(), leader: self.view().leader_addr() };
         // After the introduction, so that an earlier run of the node can't have had a part in it.
-        self.inner.read_index.get_as_leader().await.map_err(|error| match error {
+        self.read_index.get_as_leader().await.map_err(|error| match error {
             ForwardError::NotLeader { .. } | ForwardError::NotMember => not_leader(),
             ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => {
                 Error::Unavailable { reason, retry_after: RETRY_AFTER }
             }
         })?;
-        let vote = self.inner.raft.metrics().borrow_watched().vote;
+        let vote = self.raft.metrics().borrow_watched().vote;
         let leads = vote.is_committed() && vote.leader_id().node_id == self.node_id();
         // The log as it is after that: all that the node once confirmed to this leader is in it.
-        let (true, Some(last), Some(belonging)) = (leads, self.inner.log.end(), self.inner.data.belonging())
-        else {
+        let (true, Some(last), Some(belonging)) = (leads, self.log.end(), self.data.belonging()) else {
             return Err(not_leader());
         };
         // Openraft believes that a member still has what it confirmed, and would send it the
         // same entries again and again. Before the node answers anything of the kind.
-        let reverting = self.inner.raft.trigger().allow_next_revert(&known.node_id, true).await;
+        let reverting = self.raft.trigger().allow_next_revert(&known.node_id, true).await;
         // One that is no member yet has confirmed nothing.
         let _ =
             reverting.map_err(|fatal| Error::Internal { node: self.node_id(), reason: fatal.to_string() })?;

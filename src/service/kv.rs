@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::time::Instant;
-
 use super::caller::Caller;
 use super::consistency::Consistency;
 use super::counters::RequestCounters;
 use super::handle::Service;
 use super::view::RETRY_AFTER;
 use crate::access::Request;
+use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::inflight::Holder;
 use crate::mutants::Mutant;
 use crate::mvcc::{Lookup, Meter, Page, RangeQuery, ReadError, Readable, Store};
 use crate::openraft_network::forward::ForwardError;
@@ -27,7 +27,7 @@ impl Caller {
     pub async fn get(&self, key: &[u8], at: Option<i64>, consistency: Consistency) -> Result<Lookup, Error> {
         let request = Request::ReadKey(key);
         let reading = self.begin_read(request, consistency).await?;
-        let found = self.service.inner.store.store().get(key, at);
+        let found = self.service.store.store().get(key, at);
         self.end_read(request, &reading).await?;
         found.map_err(|error| self.service.why_not_read(error))
     }
@@ -38,7 +38,7 @@ impl Caller {
     /// # Errors
     /// When no leader confirms in time.
     pub async fn revision_as_of(&self, consistency: Consistency) -> Result<i64, Error> {
-        self.look(Request::Look, consistency, self.service.deadline()).await?;
+        self.look(Request::Look, consistency, self.deadline()).await?;
         Ok(self.service.revision())
     }
 
@@ -49,8 +49,10 @@ impl Caller {
     pub async fn range(&self, query: RangeQuery, consistency: Consistency) -> Result<Page, Error> {
         let keys = query.keys();
         let reading = self.begin_read(Request::Read(&keys), consistency).await?;
-        let page =
-            self.service.scan(reading.deadline, move |store, meter| store.range(&query, meter)).await?;
+        let page = self
+            .service
+            .scan(self.holder(), reading.deadline, move |store, meter| store.range(&query, meter))
+            .await?;
         self.end_read(Request::Read(&keys), &reading).await?;
         Ok(page)
     }
@@ -63,10 +65,10 @@ impl Caller {
         let keys = query.keys();
         let reading = self.begin_read(Request::Read(&keys), consistency).await?;
         let read = move |store: &Store, meter: &Meter<'_>| store.readable(&query, meter);
-        let readable = self.service.scan(reading.deadline, read).await?;
+        let readable = self.service.scan(self.holder(), reading.deadline, read).await?;
         self.end_read(Request::Read(&keys), &reading).await?;
         if let Readable::Page { damage: Some(damage), .. } | Readable::Gap { damage, .. } = &readable {
-            self.service.inner.store.note_damage(damage);
+            self.service.store.note_damage(damage);
         }
         Ok(readable)
     }
@@ -78,14 +80,14 @@ impl Service {
     /// # Errors
     /// Its trouble with its storage.
     pub fn can_read(&self) -> Result<(), Error> {
-        let found = self.inner.store.store().get(PROBED_KEY, None);
+        let found = self.store.store().get(PROBED_KEY, None);
         found.map(drop).map_err(|error| self.why_not_read(error))
     }
 
     /// The answer to a read that failed; damage that it has met is taken note of.
     pub(super) fn why_not_read(&self, error: ReadError) -> Error {
         if let ReadError::Storage(error) = &error {
-            self.inner.store.note_damage(error);
+            self.store.note_damage(error);
         }
         error.into_answer(self.node_id())
     }
@@ -95,66 +97,67 @@ impl Service {
     /// be begun anew; see [`super::scans`].
     pub(super) async fn scan<T: Send + 'static>(
         &self,
-        deadline: Instant,
+        asker: Holder,
+        deadline: Deadline,
         read: impl Fn(&Store, &Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let store = self.inner.store.clone();
+        let store = self.store.clone();
         let read = move |meter: &Meter<'_>| read(&store.store(), meter);
-        let scanned = self.inner.scans.run(&self.inner.runtime, self.asker.get(), Arc::new(read));
-        match tokio::time::timeout_at(deadline, scanned).await {
+        let scanned = self.scans.run(&self.runtime, asker, Arc::new(read));
+        match tokio::time::timeout_at(deadline.at, scanned).await {
             Ok(Ok(found)) => found.map_err(|error| self.why_not_read(error)),
             Ok(Err(error)) => Err(Error::Internal { node: self.node_id(), reason: error.to_string() }),
-            Err(_) => Err(Error::ReadTimeout(self.patience())),
+            Err(_) => Err(Error::ReadTimeout(deadline.patience)),
         }
     }
 
     /// Waits until the local state is as recent as `consistency` demands.
-    pub(super) async fn wait_for(&self, consistency: Consistency, deadline: Instant) -> Result<(), Error> {
+    pub(super) async fn wait_for(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
         match consistency {
             Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
             Consistency::Local => {
-                RequestCounters::add(&self.inner.counters.reads_local);
-                self.inner.readiness.refuse_if_removed()
+                RequestCounters::add(&self.counters.reads_local);
+                self.readiness.refuse_if_removed()
             }
             Consistency::Linearizable | Consistency::Lease => {
-                RequestCounters::add(&self.inner.counters.reads_linearizable);
+                RequestCounters::add(&self.counters.reads_linearizable);
                 // Confirming has no effect, so an attempt whose fate is unknown
                 // may be repeated, unlike a write's.
                 let confirm = || async {
-                    self.inner.read_index.get().await.map_err(|error| match error {
+                    self.read_index.get().await.map_err(|error| match error {
                         ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
                         other @ (ForwardError::NotLeader { .. }
                         | ForwardError::NotMember
                         | ForwardError::Unavailable(_)) => other,
                     })
                 };
-                let confirmed = tokio::time::timeout_at(deadline, self.on_leader(deadline, confirm)).await;
-                let index = confirmed.unwrap_or_else(|_| Err(self.too_late()))?;
+                let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
+                let index = confirmed.unwrap_or_else(|_| Err(self.too_late(deadline)))?;
                 self.wait_applied(index, deadline).await
             }
         }
     }
 
     /// Waits until this node has applied the log entry at `index`.
-    pub(super) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), Error> {
-        let applied = self.inner.store.applied_index();
+    pub(super) async fn wait_applied(&self, index: u64, deadline: Deadline) -> Result<(), Error> {
+        let applied = self.store.applied_index();
         if applied.load(Ordering::Acquire) >= index {
             return Ok(());
         }
-        let mut progress = self.inner.store.watch_applied();
+        let mut progress = self.store.watch_applied();
         let reached = progress.wait_for(|applied| *applied >= index);
-        match tokio::time::timeout_at(deadline, reached).await {
+        match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.state_machine_stopped()),
-            Err(_) => Err(self.too_late()),
+            Err(_) => Err(self.too_late(deadline)),
         }
     }
 
     /// The answer to a read whose time is up: with the reason, if this node is known to serve none.
-    fn too_late(&self) -> Error {
-        match self.inner.readiness.trouble() {
+    fn too_late(&self, deadline: Deadline) -> Error {
+        match self.readiness.trouble() {
             Some(reason) => Error::Unavailable { reason, retry_after: RETRY_AFTER },
-            None => Error::ReadTimeout(self.patience()),
+            None => Error::ReadTimeout(deadline.patience),
         }
     }
 

@@ -15,7 +15,7 @@ use super::caller::Caller;
 use super::consensus::RETRY_PAUSE;
 use super::consistency::Consistency;
 use super::counters::RequestCounters;
-use super::handle::{Inner, Service};
+use super::handle::Service;
 use super::renewals::{LeaseRenewed, Renew, Renewed};
 use crate::access::Request;
 use crate::command::{Command, Outcome, OutcomeResult, Write};
@@ -129,7 +129,7 @@ impl Caller {
                 Err(error) => return Err(error),
             }
             // The leader goes on with it, no faster than others' writes allow.
-            let store = &self.service.inner.store;
+            let store = &self.service.store;
             let mut applied = store.watch_applied();
             let gone = applied.wait_for(|_| store.leases().get(id).is_none());
             let _ = tokio::time::timeout(ASK_AGAIN, gone).await;
@@ -149,7 +149,7 @@ impl Caller {
     /// again until time was up.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
         self.ask(Request::Renew).await?;
-        self.service.inner.renewals.renew(id).await
+        self.service.renewals.renew(id).await
     }
 
     /// Starts the time to live of each of `ids` anew, and answers for each in its order.
@@ -160,7 +160,7 @@ impl Caller {
         if let Err(error) = self.ask(Request::Renew).await {
             return vec![Err(error); ids.len()];
         }
-        self.service.inner.renewals.renew_all(ids).await
+        self.service.renewals.renew_all(ids).await
     }
 
     /// Tells what is known of a lease, with its keys if `keys` is set.
@@ -169,11 +169,11 @@ impl Caller {
     /// [`Error::AnswerTooLarge`] for more keys than an answer may hold, and when
     /// no leader confirms in time.
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
-        let deadline = self.service.deadline();
+        let deadline = self.deadline();
         let request = if keys { Request::LeaseKeys(id) } else { Request::Look };
         self.look(request, Consistency::Linearizable, deadline).await?;
         let service = &self.service;
-        let known = service.inner.store.leases().remaining(id, StdInstant::now());
+        let known = service.store.leases().remaining(id, StdInstant::now());
         let revision = service.revision();
         let Some((lease, ttl)) = known else {
             let (keys, counted) = Default::default();
@@ -183,8 +183,7 @@ impl Caller {
             let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| {
                 attached_keys(store, id, room, meter)
             };
-            let (keys, room) =
-                service.read_into_room(deadline, false, MAX_ANSWER_BYTES, self.inflight(), read).await?;
+            let (keys, room) = self.read_into_room(deadline, false, MAX_ANSWER_BYTES, read).await?;
             // They may have become more than may be told.
             self.ask_until(deadline, request).await?;
             (keys.ok_or_else(|| self.no_room(&room))?, room.into_counted())
@@ -200,8 +199,8 @@ impl Caller {
     /// # Errors
     /// When no leader confirms in time.
     pub async fn leases(&self) -> Result<(i64, Vec<i64>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.service.deadline()).await?;
-        let ids = self.service.inner.store.leases().ids();
+        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
+        let ids = self.service.store.leases().ids();
         Ok((self.service.revision(), ids))
     }
 }
@@ -238,14 +237,13 @@ fn random_lease_id() -> Result<i64, String> {
 }
 
 /// Renews leases through the log.
-pub(super) struct RenewByConsensus(pub(super) Weak<Inner>);
+pub(super) struct RenewByConsensus(pub(super) Weak<Service>);
 
 impl Renew for RenewByConsensus {
     async fn renew(&self, ids: Vec<i64>) -> Result<Renewed, Error> {
-        let Some(inner) = self.0.upgrade() else {
+        let Some(service) = self.0.upgrade() else {
             return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
         };
-        let service = Service::of(inner);
         let asked = ids.len();
         let proposal = Command::of(Write::LeaseRenew { ids }).encode();
         let deadline = service.deadline();
@@ -254,7 +252,7 @@ impl Renew for RenewByConsensus {
                 Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
                     if ttls.len() == asked =>
                 {
-                    RequestCounters::add_many(&service.inner.counters.lease_renewals, asked);
+                    RequestCounters::add_many(&service.counters.lease_renewals, asked);
                     return Ok(Renewed { revision, ttls });
                 }
                 Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {
@@ -262,7 +260,7 @@ impl Renew for RenewByConsensus {
                 }
                 Ok(_) => return Err(service.unexpected("a keep-alive")),
                 // To renew twice does no harm.
-                Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline => {
+                Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline.at => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => return Err(error),

@@ -237,17 +237,17 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
     }
 }
 
-impl Leader for Service {
+impl Leader for Arc<Service> {
     fn leases(&self) -> &LeaseTable {
-        self.inner.store.leases()
+        self.store.leases()
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
         if Mutant::DeposedLessor.is_awake() {
             return Ok(());
         }
-        let deadline = Instant::now() + self.inner.options.request_timeout;
-        let index = self.inner.read_index.get_as_leader().await?;
+        let deadline = self.deadline();
+        let index = self.read_index.get_as_leader().await?;
         let applied = self.wait_applied(index, deadline).await;
         applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
     }
@@ -255,12 +255,12 @@ impl Leader for Service {
     async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
         // Applying it would end nothing, and it would be proposed again at once.
         if !expired.is_empty()
-            && let Some(alarm) = self.inner.store.store().alarm_of(AlarmKind::Corrupt)
+            && let Some(alarm) = self.store.store().alarm_of(AlarmKind::Corrupt)
         {
             return Err(ForwardError::Unavailable(format!("no lease ends: the alarm {alarm} is raised")));
         }
         let command = Command::of(Write::LeaseTick { term, clock, expired });
-        let deadline = Instant::now() + self.inner.options.request_timeout;
+        let deadline = self.deadline();
         let outcome = if Mutant::DeposedLessor.is_awake() {
             let committed = self.commit_by(&command.encode(), deadline).await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
@@ -274,7 +274,7 @@ impl Leader for Service {
     }
 
     fn count_expired(&self, count: usize) {
-        RequestCounters::add_many(&self.inner.counters.leases_expired, count);
+        RequestCounters::add_many(&self.counters.leases_expired, count);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::handle::Service;
 use crate::access::AccessRefusal;
+use crate::deadline::Deadline;
 use crate::error::Error;
 
 /// Longest password: bcrypt looks at no further byte.
@@ -21,7 +22,7 @@ impl Service {
         if password.is_empty() {
             return Ok(String::new());
         }
-        let passwords = &self.inner.passwords;
+        let passwords = &self.passwords;
         let cost = passwords.cost;
         let hashed = passwords.run(move || bcrypt::hash_with_result(password, cost)).await;
         let parts = hashed.ok_or_else(|| Error::Overloaded { node: self.node_id() })?;
@@ -33,9 +34,9 @@ impl Service {
 
     /// The revision of the rules by which name and password belong together, as was found out lately.
     pub(super) fn recall_password(&self, name: &str, password: &str) -> Option<u64> {
-        let passwords = &self.inner.passwords;
+        let passwords = &self.passwords;
         let at = passwords.recall(&passwords.tag(name, password)?)?;
-        Some(at).filter(|at| self.inner.store.rules().recognizes(name, *at))
+        Some(at).filter(|at| self.store.rules().recognizes(name, *at))
     }
 
     /// Finds out whether name and password belong together; answers the revision of the rules by
@@ -48,11 +49,11 @@ impl Service {
         &self,
         name: &str,
         password: &str,
-        deadline: tokio::time::Instant,
+        deadline: Deadline,
     ) -> Result<u64, Error> {
-        let passwords = &self.inner.passwords;
+        let passwords = &self.passwords;
         let tag = passwords.tag(name, password);
-        let rules = self.inner.store.rules_now();
+        let rules = self.store.rules_now();
         let user = rules.user(name).ok();
         if user.is_some_and(|user| user.no_password) {
             return Err(AccessRefusal::NoPassword.into());
@@ -70,7 +71,7 @@ impl Service {
                 hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(BEARABLE_COST));
             is_bearable && bcrypt::verify(password, &hash).unwrap_or(false)
         };
-        let verified = tokio::time::timeout_at(deadline, passwords.run(work)).await.ok().flatten();
+        let verified = tokio::time::timeout_at(deadline.at, passwords.run(work)).await.ok().flatten();
         let is_right = verified.ok_or_else(|| Error::Overloaded { node: self.node_id() })?;
         if !is_right {
             return Err(AccessRefusal::WrongPassword.into());

@@ -3,6 +3,7 @@
 //! Who may do so is found out here; the work itself is described where it is done.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::caller::Caller;
 use super::consistency::Consistency;
@@ -14,13 +15,14 @@ use super::load::Place;
 use super::status::{Members, SnapshotInfo, StateHash, Status};
 use crate::NodeId;
 use crate::access::Request;
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 
 impl Service {
     /// Whether callers are asked who they are, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
-        self.inner.store.rules().is_enabled()
+        self.store.rules().is_enabled()
     }
 
     /// Waits until this node knows whether callers are asked who they are.
@@ -30,12 +32,12 @@ impl Service {
     ///
     /// # Errors
     /// When no leader says how far the log goes, or this node does not get there in time.
-    pub async fn hear_of_rules(&self) -> Result<(), Error> {
-        let is_asked = self.inner.options.cluster_secret.is_some() || self.inner.store.rules().is_enabled();
+    pub async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
+        let is_asked = self.options.cluster_secret.is_some() || self.store.rules().is_enabled();
         if is_asked || self.is_leader() {
             return Ok(());
         }
-        self.wait_for(Consistency::Linearizable, self.deadline()).await
+        self.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
     }
 }
 
@@ -44,7 +46,7 @@ impl Caller {
     /// call that does it.
     pub(super) async fn may_change_members(&self) -> Result<Place<'_>, Error> {
         self.may_manage().await?;
-        self.service.hear_of_rules().await?;
+        self.service.hear_of_rules(self.patience()).await?;
         self.ask_for_work(Request::Manage).await
     }
 
@@ -64,7 +66,7 @@ impl Caller {
     /// [`Error::CatchUp`] when it takes too long: the learner stays and goes on.
     pub async fn add_learner(&self, id: NodeId, addr: String) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.add_learner(id, addr).await
+        self.service.add_learner(id, addr, self.patience()).await
     }
 
     /// Adds the node at `addr` as a learner and waits until it has caught up, and votes if it is to.
@@ -75,7 +77,7 @@ impl Caller {
     /// itself.
     pub async fn add_member(&self, id: Option<NodeId>, addr: String, votes: bool) -> Result<NodeId, Error> {
         let _place = self.may_change_members().await?;
-        self.service.add_member(id, addr, votes).await
+        self.service.add_member(id, addr, votes, self.patience()).await
     }
 
     /// Makes exactly `voters` the voters.
@@ -85,7 +87,7 @@ impl Caller {
     /// reachable and `force` is off.
     pub async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.change_membership(voters, force).await
+        self.service.change_membership(voters, force, self.patience()).await
     }
 
     /// Makes a learner that has caught up a voter.
@@ -94,7 +96,7 @@ impl Caller {
     /// When it is no learner or is too far behind.
     pub async fn promote(&self, id: NodeId) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.promote(id).await
+        self.service.promote(id, self.patience()).await
     }
 
     /// Removes a voter or learner.
@@ -104,7 +106,7 @@ impl Caller {
     /// reachable and `force` is off.
     pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.remove_member(id, None, force).await
+        self.service.remove_member(id, None, force, self.patience()).await
     }
 
     /// Removes a member, whose vote `successor` gets in the same change: a learner that has caught up.
@@ -113,7 +115,7 @@ impl Caller {
     /// As [`Self::remove_member`], and when the successor can't vote yet.
     pub async fn replace_member(&self, id: NodeId, successor: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.remove_member(id, Some(successor), force).await
+        self.service.remove_member(id, Some(successor), force, self.patience()).await
     }
 
     /// Hands leadership over, to a voter that suits if none is named; answers the new leader.
@@ -122,7 +124,7 @@ impl Caller {
     /// When there is nobody to take it, or nobody does in time.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let _place = self.may_change_members().await?;
-        self.service.transfer_leader(to).await
+        self.service.transfer_leader(to, self.patience()).await
     }
 
     /// Asks the node at `addr` who it is.
@@ -149,7 +151,7 @@ impl Caller {
     /// When that is not allowed; unreachable members are part of the answer.
     pub async fn members(&self) -> Result<Members, Error> {
         let _place = self.ask_for_work(Request::Look).await?;
-        self.service.members().await
+        self.service.members(self.patience()).await
     }
 
     /// The account that the node which is asked gives of itself.
@@ -168,8 +170,8 @@ impl Caller {
     /// When it is not allowed to look at the cluster.
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let author = self.ask(Request::Look).await?;
-        let rules = self.service.inner.store.rules_now();
-        let LoadByPrefix { seconds, mut prefixes } = self.service.inner.heat.read();
+        let rules = self.service.store.rules_now();
+        let LoadByPrefix { seconds, mut prefixes } = self.service.heat.read();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());
             rules.judge_reading(&author, &keys).is_none()
@@ -183,7 +185,15 @@ impl Caller {
     /// When the revision can't be read.
     pub async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
         let _place = self.ask_for_work(Request::Measure).await?;
-        self.service.hash_at(revision).await
+        self.service
+            .scan(self.holder(), self.deadline(), move |store, _| {
+                let (revision, hash) = match revision {
+                    0 => store.state_hash(),
+                    past => (past, store.hash_at(past)?),
+                };
+                Ok(StateHash { hash, revision, compacted: store.compacted_revision() })
+            })
+            .await
     }
 
     /// Takes a place for a snapshot of that node's state.

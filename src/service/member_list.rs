@@ -6,6 +6,7 @@
 //! said. Nothing of it is stored: a member that has not answered since this node started has no
 //! address for clients. One that has a card (`cards.rs`) is told by that, which all nodes have.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -52,7 +53,7 @@ impl Caller {
     /// # Errors
     /// When no leader confirms in time.
     pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
-        self.look(Request::Look, consistency, self.service.deadline()).await?;
+        self.look(Request::Look, consistency, self.deadline()).await?;
         let membership = self.service.view().membership;
         self.service.hear_of(&membership).await;
         let mut members = self.service.known_members();
@@ -74,7 +75,7 @@ impl Service {
             ClusterMember {
                 id: *id,
                 addr: member.addr.clone(),
-                client_addr: self.inner.client_addrs.known(*id),
+                client_addr: self.client_addrs.known(*id),
                 is_learner: !voters.contains(id),
                 // It has come, also if it has not said so yet.
                 card: own.or_else(|| cards.remove(id)).map(|card| MemberCard { will_vote: None, ..card }),
@@ -99,13 +100,13 @@ impl Service {
 
     /// The URLs at which clients reach the members over HTTP, without waiting for anybody. Members that
     /// were never heard of are taken to be configured as this node is, and asked for the next time.
-    pub fn http_urls(&self) -> Vec<String> {
-        let (inner, view) = (&self.inner, self.view());
-        let own = inner.options.http_addr.to_string();
-        let has_one_port = at_port_of(&inner.options.advertise_addr, &own) == inner.options.advertise_addr;
+    pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
+        let view = self.view();
+        let own = self.options.http_addr.to_string();
+        let has_one_port = at_port_of(&self.options.advertise_addr, &own) == self.options.advertise_addr;
         let mut is_new = false;
         let urls = view.membership.nodes().map(|(id, member)| {
-            let addr = inner.client_addrs.known_http(*id).unwrap_or_else(|| {
+            let addr = self.client_addrs.known_http(*id).unwrap_or_else(|| {
                 is_new = true;
                 if has_one_port { member.addr.clone() } else { at_port_of(&member.addr, &own) }
             });
@@ -113,16 +114,16 @@ impl Service {
         });
         let urls: Vec<_> = urls.collect();
         if is_new {
-            let service = self.clone();
-            inner.runtime.spawn(async move { service.hear_of(&view.membership).await });
+            let service = Arc::clone(self);
+            self.runtime.spawn(async move { service.hear_of(&view.membership).await });
         }
         urls
     }
 
     /// Asks members for their status, if it is time to: in the background, unless
     /// one was never heard of.
-    async fn hear_of(&self, membership: &StoredMembership) {
-        let addrs = &self.inner.client_addrs;
+    async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
+        let addrs = &self.client_addrs;
         let status = self.status();
         addrs.remember(status.node_id, status.client_addr(), status.client_http_addr());
         let ids: Vec<_> = membership.nodes().map(|(id, _)| *id).collect();
@@ -135,8 +136,8 @@ impl Service {
         if due.is_empty() {
             return;
         }
-        let service = self.clone();
-        let asking = self.inner.runtime.spawn(async move {
+        let service = Arc::clone(self);
+        let asking = self.runtime.spawn(async move {
             // Their answers are remembered where they arrive.
             join_all(due.iter().map(|(id, addr)| service.status_of(*id, addr))).await;
         });

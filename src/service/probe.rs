@@ -2,12 +2,11 @@
 
 use std::future::Future;
 
-use tokio::time::Instant;
-
 use super::consistency::Consistency;
 use super::handle::Service;
 use super::readiness::{Contact, PATIENCE};
 use super::view::RETRY_AFTER;
+use crate::deadline::Deadline;
 use crate::error::Error;
 
 impl Service {
@@ -17,35 +16,35 @@ impl Service {
     /// [`Error::Unavailable`] with the reason when it would not.
     pub async fn ready(&self) -> Result<(), Error> {
         let not_ready = |reason: String| Error::Unavailable { reason, retry_after: RETRY_AFTER };
-        if let Some(reason) = self.inner.soundness.trouble() {
+        if let Some(reason) = self.soundness.trouble() {
             return Err(not_ready(reason));
         }
-        if let Some(reason) = self.inner.readiness.now().await.trouble(self.node_id()) {
+        if let Some(reason) = self.readiness.now().await.trouble(self.node_id()) {
             return Err(not_ready(reason));
         }
         // A majority that was there a moment ago may be gone.
-        let reading = self.wait_for(Consistency::Linearizable, Instant::now() + PATIENCE);
+        let reading = self.wait_for(Consistency::Linearizable, Deadline::after(PATIENCE));
         reading.await.map_err(|error| not_ready(format!("no leader confirms that it leads: {error}")))
     }
 
     /// Why the node is not ready, as far as it knows without asking anybody.
     pub(super) fn trouble(&self) -> Option<String> {
-        self.inner.soundness.trouble().or_else(|| self.inner.readiness.trouble())
+        self.soundness.trouble().or_else(|| self.readiness.trouble())
     }
 
     /// Whether the cluster has removed this node from its members, as far as the node knows.
     pub fn is_removed(&self) -> bool {
-        self.inner.readiness.refuse_if_removed().is_err()
+        self.readiness.refuse_if_removed().is_err()
     }
 
     /// Whether a leader is confirmed, as far as this node knows.
     pub fn has_leader(&self) -> bool {
-        self.inner.readiness.leader().is_some()
+        self.readiness.leader().is_some()
     }
 
     /// Waits until this node's contact to its cluster has been as bad as `limit` for some time.
     pub fn lost(&self, limit: Contact) -> impl Future<Output = ()> + Send + use<> {
-        let mut contact = self.inner.readiness.contact.clone();
+        let mut contact = self.readiness.contact.clone();
         async move {
             // It ends only with the node, which ends the streams by itself.
             if contact.wait_for(|contact| *contact >= limit).await.is_err() {

@@ -4,6 +4,7 @@
 //! then on nobody has to wait for it: it asks the leader of the time, who checks what is checked of
 //! every promotion (`cluster.rs`).
 
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Asks for as long as the node is to, and ends when there is no `service` any more.
-pub(super) async fn run(service: impl Fn() -> Option<Service>, mut seeking: watch::Receiver<bool>) {
+pub(super) async fn run(service: Weak<Service>, mut seeking: watch::Receiver<bool>) {
     // The obstacle that the log has told of last.
     let mut told = String::new();
     while seeking.wait_for(|seeks| *seeks).await.is_ok() {
-        let Some(service) = service() else { return };
+        let Some(service) = service.upgrade() else { return };
         if let Err(error) = service.ask_for_vote().await {
             let obstacle = error.to_string();
             if obstacle != told {
@@ -38,7 +39,7 @@ pub(super) async fn run(service: impl Fn() -> Option<Service>, mut seeking: watc
 impl Service {
     /// Notes whether this node is to ask for a vote once it has everything.
     pub(super) fn seek_vote(&self, seeks: bool) -> Result<(), Error> {
-        let noted = self.inner.candidacy.set(seeks);
+        let noted = self.candidacy.set(seeks);
         noted.map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })
     }
 
@@ -46,7 +47,7 @@ impl Service {
     async fn ask_for_vote(&self) -> Result<(), Error> {
         let id = self.node_id();
         let membership = self.view().membership;
-        let applied = self.inner.store.applied_index().load(Ordering::Acquire);
+        let applied = self.store.applied_index().load(Ordering::Acquire);
         // A membership that is not committed may be taken back.
         let is_settled = membership.log_id().is_some_and(|set| set.index <= applied);
         if !is_settled || membership.get_node(&id).is_none() {
@@ -59,11 +60,11 @@ impl Service {
             return Ok(());
         }
         // It would count among the voters and elect nobody.
-        if self.inner.suffrage.may_vote().is_err() {
+        if self.suffrage.may_vote().is_err() {
             return Ok(());
         }
         // A question that keeps no change of the members waiting, unlike the request below.
-        let progress = self.manage(ManageRequest::Replication).await?;
+        let progress = self.manage(ManageRequest::Replication, self.patience()).await?;
         let ManageResponse::Replication { last_log_index, matched } = progress else { return Ok(()) };
         let matched = matched.into_iter().find(|(node, _)| *node == id).and_then(|(_, index)| index);
         if !lacks_little(matched, last_log_index) {
@@ -80,6 +81,6 @@ impl Service {
                 ),
             });
         }
-        self.promote(id).await
+        self.promote(id, self.patience()).await
     }
 }

@@ -4,12 +4,12 @@
 //! alike on every replica. Here they are set and shown. The leader has the keys counted that were there
 //! before their quota: a part with each command, and the writes that wait get their turn in between.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::ServerState;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::check::check_key;
@@ -18,6 +18,7 @@ use super::handle::Service;
 use super::view::View;
 use crate::access::Request;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::metrics::Figures;
@@ -34,9 +35,9 @@ const REST: Duration = Duration::from_millis(5);
 
 /// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when there is
 /// no `service` any more.
-pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, mut view: watch::Receiver<View>) {
+pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
-        let Some(node) = service() else { return };
+        let Some(node) = service.upgrade() else { return };
         let pause = if node.count_on().await { REST } else { PAUSE };
         drop(node);
         tokio::time::sleep(pause).await;
@@ -48,7 +49,7 @@ impl Service {
     async fn count_on(&self) -> bool {
         let Some((prefix, from)) = self.next_to_count() else { return false };
         let counting = Command::of(Write::Quota(QuotaChange::Count { prefix, from }));
-        let deadline = Instant::now() + self.inner.options.request_timeout;
+        let deadline = self.deadline();
         // Not among clients' writes, which may take all places.
         match self.propose(counting.encode(), deadline).await {
             Ok(outcome) => outcome.result == OutcomeResult::Nothing,
@@ -61,7 +62,7 @@ impl Service {
 
     /// The prefix of a quota whose keys are not all counted, and the key that is next.
     fn next_to_count(&self) -> Option<(Bytes, Bytes)> {
-        let store = self.inner.store.store();
+        let store = self.store.store();
         // Damaged data has other lengths than that of other nodes.
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             return None;
@@ -76,11 +77,11 @@ impl Service {
     pub(super) async fn refuse_beyond_quota(
         &self,
         command: &Command,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(), Error> {
         let Write::Put { key, value, lease: 0 } = &command.write else { return Ok(()) };
         let refusal = || {
-            let store = self.inner.store.store();
+            let store = self.store.store();
             let found = store.why_beyond_quota(key, value.len());
             found.ok().flatten().map(|rejection| self.refusal(rejection, store.revision()))
         };
@@ -99,7 +100,7 @@ impl Service {
 
     /// Adds the first quotas to the figures.
     pub(super) fn quota_figures(&self, out: &mut Figures) {
-        let quotas = self.inner.store.store().quotas();
+        let quotas = self.store.store().quotas();
         // Two prefixes never look alike, whatever their bytes are.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];
         let told = || quotas.iter().take(MAX_TOLD);
@@ -120,7 +121,7 @@ impl Caller {
     pub async fn set_quota(&self, prefix: Bytes, limit: u64) -> Result<(i64, Quota), Error> {
         self.may_manage().await?;
         check_key(&prefix, self.limits())?;
-        let known = self.service.inner.store.store().quotas();
+        let known = self.service.store.store().quotas();
         if known.len() >= MAX_QUOTAS && !known.contains_key(&prefix) {
             return Err(Error::Invalid(format!("there are {} quotas; remove some of them", known.len())));
         }
@@ -153,7 +154,7 @@ impl Caller {
     /// [`Error::NotFound`] when there is none, and when no leader confirms in time.
     pub async fn quota(&self, prefix: &Bytes) -> Result<(i64, Quota), Error> {
         let keys = KeyRange::prefix(prefix.clone());
-        self.look(Request::Read(&keys), Consistency::Linearizable, self.service.deadline()).await?;
+        self.look(Request::Read(&keys), Consistency::Linearizable, self.deadline()).await?;
         Ok((self.service.revision(), self.known_quota(prefix)?))
     }
 
@@ -162,20 +163,20 @@ impl Caller {
     /// # Errors
     /// When no leader confirms in time.
     pub async fn quotas(&self) -> Result<(i64, Vec<(Bytes, Quota)>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.service.deadline()).await?;
+        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
         let author = self.ask(Request::Look).await?;
         // Rules and quotas of now, of which nothing more is waited for.
-        let rules = self.service.inner.store.rules_now();
+        let rules = self.service.store.rules_now();
         let may_see =
             |prefix: &Bytes| rules.judge_reading(&author, &KeyRange::prefix(prefix.clone())).is_none();
-        let quotas = self.service.inner.store.store().quotas();
+        let quotas = self.service.store.store().quotas();
         let seen = quotas.iter().filter(|(prefix, _)| may_see(prefix));
         let seen = seen.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
         Ok((self.service.revision(), seen))
     }
 
     fn known_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
-        let quotas = self.service.inner.store.store().quotas();
+        let quotas = self.service.store.store().quotas();
         quotas.get(prefix).cloned().ok_or_else(|| {
             Error::NotFound("exactly this prefix has no quota; `kvorum quota list` shows all".to_owned())
         })

@@ -71,7 +71,7 @@ impl Service {
         json!({
             "id": metrics.id,
             "current_term": metrics.current_term,
-            "current_leader": self.inner.readiness.leader(),
+            "current_leader": self.readiness.leader(),
             "state": format!("{:?}", metrics.state),
             "vote": metrics.vote,
             "last_log_index": metrics.last_log_index,
@@ -91,20 +91,20 @@ impl Service {
     pub fn vitals(&self) -> Vitals {
         let metrics = self.metrics();
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
-        let requests = &self.inner.counters;
-        let waiting_writes = self.inner.waiting_writes.taken() + self.inner.forwarded_writes.taken();
-        let state_bytes = self.inner.store.store().disk_bytes();
-        let space = &self.inner.space;
+        let requests = &self.counters;
+        let waiting_writes = self.waiting_writes.taken() + self.forwarded_writes.taken();
+        let state_bytes = self.store.store().disk_bytes();
+        let space = &self.space;
         let room = space.room().free.saturating_sub(space.reserve());
         let by_disk = state_bytes.saturating_add(room);
-        let (state_bytes, largest_state_bytes) = match self.inner.allowance.read() {
+        let (state_bytes, largest_state_bytes) = match self.allowance.read() {
             // The part that counts, so that the two can be compared.
             Some((used, most)) => (used, most.min(by_disk)),
             None => (state_bytes, by_disk),
         };
         Vitals {
             node_id: metrics.id,
-            has_leader: self.inner.readiness.leader().is_some(),
+            has_leader: self.readiness.leader().is_some(),
             is_leader: metrics.state == ServerState::Leader,
             is_learner: self.is_learner(),
             leader_changes: requests.leader_changes.load(Ordering::Relaxed),
@@ -112,11 +112,11 @@ impl Service {
             applied_index: index(metrics.last_applied),
             waiting_writes,
             failed_writes: requests.write_failures.troubles(),
-            log_syncs: self.inner.log.metrics().syncs,
-            applies: self.inner.store.counters().batches.read(),
+            log_syncs: self.log.metrics().syncs,
+            applies: self.store.counters().batches.read(),
             state_bytes,
             largest_state_bytes,
-            peers: self.inner.transport.figures(),
+            peers: self.transport.figures(),
         }
     }
 
@@ -129,7 +129,7 @@ impl Service {
         self.request_figures(&mut figures);
         self.peer_figures(&mut figures);
         self.watch_figures(&mut figures);
-        if let Some(more) = self.inner.more_figures.get() {
+        if let Some(more) = self.more_figures.get() {
             more(&mut figures);
         }
         figures.process();
@@ -148,7 +148,7 @@ impl Service {
         out.gauge("node_id", "Id of this node", metrics.id);
         out.gauge("raft_term", "Current term", metrics.current_term);
         out.gauge("raft_is_leader", "Whether this node leads (0 or 1)", is_leader);
-        let leader = self.inner.readiness.leader();
+        let leader = self.readiness.leader();
         out.gauge(
             "raft_has_leader",
             "Whether a leader is confirmed that this node hears (0 or 1)",
@@ -160,7 +160,7 @@ impl Service {
             "Whether this node would answer a linearizable read now (0 or 1)",
             u64::from(self.trouble().is_none()),
         );
-        let changes = self.inner.counters.leader_changes.load(Ordering::Relaxed);
+        let changes = self.counters.leader_changes.load(Ordering::Relaxed);
         out.counter("raft_leader_changes", "Leaders that this node saw begin", changes);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
         out.gauge("raft_last_log_index", "Index of the last log entry", metrics.last_log_index.unwrap_or(0));
@@ -175,7 +175,7 @@ impl Service {
     }
 
     fn peer_figures(&self, out: &mut Figures) {
-        let peers = self.inner.transport.figures();
+        let peers = self.transport.figures();
         let label = |id: &NodeId| vec![("peer", id.to_string())];
         let counts =
             |value: fn(&PeerFigures) -> u64| peers.iter().map(move |(id, peer)| (label(id), value(peer)));
@@ -192,7 +192,7 @@ impl Service {
     }
 
     fn watch_figures(&self, out: &mut Figures) {
-        let watch = self.inner.watch.counters();
+        let watch = self.watch.counters();
         out.gauge("watch_sessions", "Open streams of watchers", watch.sessions);
         out.gauge("watch_watchers", "Watchers", watch.watchers);
         out.gauge("watch_unsynced_watchers", "Watchers that read from history to catch up", watch.unsynced);
@@ -207,12 +207,12 @@ impl Service {
 
     fn storage_figures(&self, out: &mut Figures) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let log = self.inner.log.metrics();
+        let log = self.log.metrics();
         out.counter("log_appended_entries", "Entries appended to the log", log.appended_entries);
         out.counter("log_appended_bytes", "Bytes appended to the log", log.appended_bytes);
         out.times("log_sync_duration_seconds", "Synced writes of the log", log.syncs);
         out.gauge("log_cache_bytes", "Bytes of recent log entries in memory", log.cache_bytes);
-        let apply = self.inner.store.counters();
+        let apply = self.store.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
         let batches = "Batches in which entries are applied";
         out.times("apply_duration_seconds", batches, apply.batches.read());
@@ -224,24 +224,24 @@ impl Service {
             "Snapshots installed from a peer",
             get(&apply.snapshots_installed),
         );
-        let store = self.inner.store.store();
+        let store = self.store.store();
         out.gauge("feature_level", "Feature level that all members agreed on", store.feature_level());
         out.gauge("revision", "Revision of the data", store.revision());
         out.gauge("compacted_revision", "Newest compacted revision", store.compacted_revision());
         out.counter(
             "auto_compactions",
             "Compactions that this node made by itself as the leader",
-            get(&self.inner.counters.auto_compactions),
+            get(&self.counters.auto_compactions),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
-        out.gauge("log_bytes", "Bytes of the log on disk", self.inner.data.log_bytes());
+        out.gauge("log_bytes", "Bytes of the log on disk", self.data.log_bytes());
         self.integrity_figures(out);
-        let space = &self.inner.space;
+        let space = &self.space;
         out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
         out.gauge("disk_total_bytes", "Bytes of the data folder's disk", space.room().total);
         out.gauge("disk_reserve_bytes", "Free bytes below which what adds data is refused", space.reserve());
-        if let Some((used, most)) = self.inner.allowance.read() {
+        if let Some((used, most)) = self.allowance.read() {
             let help = "Bytes that the state may take before what adds data is refused";
             out.gauge("state_quota_bytes", help, most);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
@@ -250,7 +250,7 @@ impl Service {
     }
 
     fn integrity_figures(&self, out: &mut Figures) {
-        let soundness = &self.inner.soundness;
+        let soundness = &self.soundness;
         out.gauge(
             "data_damaged",
             "Whether this node's data is damaged, so that it serves nobody (0 or 1)",
@@ -274,7 +274,7 @@ impl Service {
 
     fn request_figures(&self, out: &mut Figures) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let requests = &self.inner.counters;
+        let requests = &self.counters;
         out.counter("writes", "Writes asked of this node", get(&requests.writes));
         out.counter("writes_forwarded", "Writes carried to the leader", get(&requests.writes_forwarded));
         let failures = requests.write_failures.read().into_iter();
@@ -286,7 +286,7 @@ impl Service {
         out.counter("reads_local", "Local reads", get(&requests.reads_local));
         out.counter("read_index_rounds", "Confirmations shared by reads", get(&requests.read_index_rounds));
         out.counter("txns", "Transactions asked of this node", get(&requests.txns));
-        out.gauge("leases", "Leases that live", self.inner.store.leases().len());
+        out.gauge("leases", "Leases that live", self.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", get(&requests.lease_renewals));
         out.counter(
@@ -295,8 +295,8 @@ impl Service {
             get(&requests.leases_expired),
         );
         let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
-        out.gauge("inflight_bytes", inflight, self.inner.inflight.held());
-        self.inner.load.figures(out);
+        out.gauge("inflight_bytes", inflight, self.inflight.held());
+        self.load.figures(out);
         if let Some(visits) = self.visits() {
             visits.figures(out);
         }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::handle::Service;
 use crate::command::{Alarm, AlarmKind, Command, Write};
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::store::Level;
 use crate::{NodeId, tasks};
@@ -36,10 +37,10 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 
 /// Looks after the disk for as long as there is a `service`, which is asked for anew each
 /// time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: impl Fn() -> Option<Service> + Send) {
+pub(super) async fn run(service: Weak<Service>) {
     let mut silent = Silent::default();
     loop {
-        let Some(node) = service() else { return };
+        let Some(node) = service.upgrade() else { return };
         // Without a reserve too: its figures are told, and an alarm may be left from a run
         // that had one.
         node.look_at_space().await;
@@ -94,13 +95,13 @@ impl Silent {
 impl Service {
     /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
     pub fn state_quota(&self) -> Option<(u64, u64)> {
-        self.inner.allowance.read()
+        self.allowance.read()
     }
 
     /// Looks at the disk, and at what the state takes of it if that has a bound.
     async fn look_at_space(&self) {
-        let (space, allowance) = (Arc::clone(&self.inner.space), Arc::clone(&self.inner.allowance));
-        let store = self.inner.store.clone();
+        let (space, allowance) = (Arc::clone(&self.space), Arc::clone(&self.allowance));
+        let store = self.store.clone();
         // Some file systems take their time.
         let looked = tasks::spawn_blocking(move || {
             allowance.look(|| store.store().kept_bytes());
@@ -114,9 +115,9 @@ impl Service {
 
     /// How long it can't possibly be time for the alarm.
     fn pause_of_space(&self) -> Duration {
-        let space = &self.inner.space;
+        let space = &self.space;
         let on_disk = space.room().free.checked_sub(space.reserve());
-        let of_quota = self.inner.allowance.read().and_then(|(used, most)| most.checked_sub(used));
+        let of_quota = self.allowance.read().and_then(|(used, most)| most.checked_sub(used));
         pause_before(on_disk, SHORTEST_PAUSE).min(pause_before(of_quota, SHORTEST_PAUSE_OF_QUOTA))
     }
 
@@ -130,8 +131,8 @@ impl Service {
 
     /// Raises or disarms this node's alarm if the disk or the quota says so.
     async fn tell_of_space(&self) -> Result<(), Error> {
-        let (member, space, allowance) = (self.node_id(), &self.inner.space, &self.inner.allowance);
-        let is_raised = self.inner.store.store().alarms().contains(&low_disk(member));
+        let (member, space, allowance) = (self.node_id(), &self.space, &self.allowance);
+        let is_raised = self.store.store().alarms().contains(&low_disk(member));
         let level = space.level().min(allowance.level());
         let Some(raise) = verdict(level, is_raised) else { return Ok(()) };
         if self.view().membership.get_node(&member).is_none() {
@@ -159,14 +160,14 @@ impl Service {
 
     async fn set_low_disk(&self, member: NodeId, raised: bool) -> Result<(), Error> {
         let command = Command::of(Write::Alarm { kind: AlarmKind::LowDisk, member, raised });
-        let deadline = Instant::now() + self.inner.options.request_timeout;
+        let deadline = self.deadline();
         // Not among clients' writes, which may take all places.
         self.commit_by(&command.encode(), deadline).await.map(drop)
     }
 
     /// As the leader, disarms what members that are gone can't disarm themselves.
     async fn disarm_for_absent(&self, silent: &mut Silent) {
-        let raised = self.inner.store.store().alarms();
+        let raised = self.store.store().alarms();
         let others = raised.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk);
         let others: Vec<_> = others.map(|alarm| alarm.member).filter(|id| *id != self.node_id()).collect();
         if !self.is_leader() || others.is_empty() {
@@ -193,7 +194,7 @@ impl Service {
     pub(super) async fn refuse_without_room(
         &self,
         command: &Command,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(), Error> {
         if self.who_lacks_room(&command.write).is_none() {
             return Ok(());
@@ -211,7 +212,7 @@ impl Service {
 
     /// The first member that has no room for `write`.
     fn who_lacks_room(&self, write: &Write) -> Option<NodeId> {
-        let store = self.inner.store.store();
+        let store = self.store.store();
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             // The refusal names that one then.
             return None;
@@ -238,13 +239,13 @@ impl Service {
             | Write::Quota(_)
             | Write::Member(_) => false,
         };
-        (needs_some && self.inner.space.level() == Level::Critical).then(|| self.node_id())
+        (needs_some && self.space.level() == Level::Critical).then(|| self.node_id())
     }
 
     /// True if `command` repeats one whose outcome is known.
     pub(super) fn is_remembered(&self, command: &Command) -> bool {
         let token = command.idempotency.as_ref().map(|idempotency| &idempotency.token);
-        token.is_some_and(|token| self.inner.store.remembers(token).unwrap_or(true))
+        token.is_some_and(|token| self.store.remembers(token).unwrap_or(true))
     }
 }
 

@@ -12,7 +12,7 @@ use super::archivist::{Desk, Parts};
 use super::candidacy::Candidacy;
 use super::client_addrs::ClientAddrs;
 use super::counters::RequestCounters;
-use super::handle::{Inner, Service, ServiceOptions};
+use super::handle::{Service, ServiceOptions};
 use super::heat::Heat;
 use super::lease::RenewByConsensus;
 use super::load::Load;
@@ -64,7 +64,7 @@ pub struct ServiceParts {
 impl Service {
     /// A service over `parts`; its background tasks run on their runtime and end
     /// with Raft.
-    pub fn start(parts: ServiceParts, options: ServiceOptions) -> Self {
+    pub fn start(parts: ServiceParts, options: ServiceOptions) -> Arc<Self> {
         let ServiceParts { raft, log, store, data, space, suffrage, transport, runtime, inflight } = parts;
         let counters = Arc::new(RequestCounters::default());
         let view = view::follow(&raft, &runtime, Arc::clone(&counters));
@@ -110,7 +110,7 @@ impl Service {
         let soundness = Soundness::of(&data, rebuilds);
         let moments = Moments::open(data.root());
         let allowance = Arc::new(Allowance::of(options.quota_bytes));
-        let inner = Arc::new(Inner {
+        let service = Arc::new(Self {
             raft,
             log,
             store,
@@ -152,77 +152,77 @@ impl Service {
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
         });
-        Self::begin_work(&inner, renewal_queue);
+        Self::begin_work(&service, renewal_queue);
         if !cfg!(feature = "simulation") {
-            Self::begin_records(&inner);
+            Self::begin_records(&service);
         }
-        Self::of(inner)
+        service
     }
 
     /// Begins what looks at the wall clock, which a simulation does not have: the notes of times, and the
     /// archive if there is one.
-    fn begin_records(inner: &Arc<Inner>) {
-        let weak = Arc::downgrade(inner);
+    fn begin_records(service: &Arc<Service>) {
+        let weak = Arc::downgrade(service);
         let state = move || {
-            let inner = weak.upgrade()?;
-            let cluster = inner.data.belonging().map(|it| it.cluster_id);
-            Some((cluster, inner.store.store().revision()))
+            let service = weak.upgrade()?;
+            let cluster = service.data.belonging().map(|it| it.cluster_id);
+            Some((cluster, service.store.store().revision()))
         };
-        inner.runtime.spawn(moments::run(inner.moments.clone(), state));
-        if let Some(options) = inner.options.archive.clone() {
-            archivist::start(desk(inner, options));
+        service.runtime.spawn(moments::run(service.moments.clone(), state));
+        if let Some(options) = service.options.archive.clone() {
+            archivist::start(desk(service, options));
         }
     }
 
     /// Begins what goes on in the background. It must not keep alive what it serves.
-    fn begin_work(inner: &Arc<Inner>, renewal_queue: RenewalQueue) {
-        renewal_queue.start(RenewByConsensus(Arc::downgrade(inner)), &inner.runtime);
-        let work = inner.store.leases().work();
-        let weak = Arc::downgrade(inner);
-        let service = move || weak.upgrade().map(Self::of);
-        inner.runtime.spawn(lessor::run(service.clone(), inner.view.clone(), work));
-        inner.runtime.spawn(space::run(service.clone()));
-        inner.runtime.spawn(quota::run(service.clone(), inner.view.clone()));
-        inner.runtime.spawn(upkeep::run(service.clone(), inner.options.retention));
-        inner.runtime.spawn(feature_level::run(service.clone(), inner.view.clone()));
-        inner.runtime.spawn(cards::run(service.clone(), inner.view.clone()));
-        if let Some(kept) = inner.options.kept_history {
-            inner.runtime.spawn(compactor::run(service.clone(), kept, inner.view.clone()));
+    fn begin_work(service: &Arc<Service>, renewal_queue: RenewalQueue) {
+        renewal_queue.start(RenewByConsensus(Arc::downgrade(service)), &service.runtime);
+        let work = service.store.leases().work();
+        let weak = Arc::downgrade(service);
+        let leader = weak.clone();
+        service.runtime.spawn(lessor::run(move || leader.upgrade(), service.view.clone(), work));
+        service.runtime.spawn(space::run(weak.clone()));
+        service.runtime.spawn(quota::run(weak.clone(), service.view.clone()));
+        service.runtime.spawn(upkeep::run(weak.clone(), service.options.retention));
+        service.runtime.spawn(feature_level::run(weak.clone(), service.view.clone()));
+        service.runtime.spawn(cards::run(weak.clone(), service.view.clone()));
+        if let Some(kept) = service.options.kept_history {
+            service.runtime.spawn(compactor::run(weak.clone(), kept, service.view.clone()));
         }
         #[cfg(not(feature = "simulation"))]
-        if let Some(archive) = &inner.options.archive {
+        if let Some(archive) = &service.options.archive {
             let interval = archive.check_interval;
-            inner.runtime.spawn(archive_check::run(service.clone(), interval, inner.view.clone()));
+            service.runtime.spawn(archive_check::run(weak.clone(), interval, service.view.clone()));
         }
-        integrity::start(inner, &service);
-        inner.runtime.spawn(promotion::run(service.clone(), inner.candidacy.watch()));
-        inner.runtime.spawn(joining::run(service, inner.transport.clone(), inner.view.clone()));
-        inner.runtime.spawn(joint::run(inner.raft.clone(), inner.view.clone()));
-        inner.runtime.spawn(peers::run(inner.transport.clone(), inner.view.clone()));
+        integrity::start(service);
+        service.runtime.spawn(promotion::run(weak.clone(), service.candidacy.watch()));
+        service.runtime.spawn(joining::run(weak, service.transport.clone(), service.view.clone()));
+        service.runtime.spawn(joint::run(service.raft.clone(), service.view.clone()));
+        service.runtime.spawn(peers::run(service.transport.clone(), service.view.clone()));
     }
 }
 
 /// The desk of an archivist of this node, who keeps nothing of it open.
-pub(super) fn desk(inner: &Arc<Inner>, options: ArchiveConfig) -> Desk {
-    let weak = Arc::downgrade(inner);
+pub(super) fn desk(service: &Arc<Service>, options: ArchiveConfig) -> Desk {
+    let weak = Arc::downgrade(service);
     let parts = move || {
-        let inner = weak.upgrade()?;
+        let service = weak.upgrade()?;
         Some(Parts {
-            node_id: inner.data.node_id(),
-            cluster_id: inner.data.belonging().map(|it| it.cluster_id.to_string()),
-            log: inner.log.clone(),
-            store: inner.store.clone(),
-            space: Arc::clone(&inner.space),
-            read_index: inner.read_index.clone(),
-            runtime: inner.runtime.clone(),
+            node_id: service.data.node_id(),
+            cluster_id: service.data.belonging().map(|it| it.cluster_id.to_string()),
+            log: service.log.clone(),
+            store: service.store.clone(),
+            space: Arc::clone(&service.space),
+            read_index: service.read_index.clone(),
+            runtime: service.runtime.clone(),
         })
     };
     Desk {
-        node_id: inner.data.node_id(),
+        node_id: service.data.node_id(),
         options,
-        progress: Arc::clone(&inner.archivist),
-        moments: inner.moments.clone(),
-        view: inner.view.clone(),
+        progress: Arc::clone(&service.archivist),
+        moments: service.moments.clone(),
+        view: service.view.clone(),
         node: Box::new(parts),
     }
 }

@@ -231,57 +231,42 @@ pub struct StateHash {
 
 impl Service {
     pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {
-        self.inner.raft.metrics().borrow_watched().clone()
+        self.raft.metrics().borrow_watched().clone()
     }
 
     /// The names of this node and its cluster.
     pub fn identity(&self) -> Identity {
         Identity {
             // Zero stands for none, here and at the clients.
-            cluster_id: self.inner.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
+            cluster_id: self.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
             member_id: self.node_id(),
-            term: self.inner.view.borrow().vote.leader_id.term,
+            term: self.view.borrow().vote.leader_id.term,
         }
     }
 
     /// The cluster that this node belongs to, 16 hexadecimal digits.
     pub fn cluster_id(&self) -> Option<String> {
-        self.inner.data.belonging().map(|it| it.cluster_id.to_string())
+        self.data.belonging().map(|it| it.cluster_id.to_string())
     }
 
     /// True if this node is a member without a vote.
     pub fn is_learner(&self) -> bool {
-        let membership = &self.inner.view.borrow().membership;
+        let membership = &self.view.borrow().membership;
         let node = self.node_id();
         membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
     }
 
     /// The revision of this node's data.
     pub fn revision(&self) -> i64 {
-        self.inner.store.store().revision()
-    }
-
-    /// The hash of this node's state at `revision`, or now if that is zero.
-    ///
-    /// # Errors
-    /// When the revision can't be read.
-    pub(super) async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
-        self.scan(self.deadline(), move |store, _| {
-            let (revision, hash) = match revision {
-                0 => store.state_hash(),
-                past => (past, store.hash_at(past)?),
-            };
-            Ok(StateHash { hash, revision, compacted: store.compacted_revision() })
-        })
-        .await
+        self.store.store().revision()
     }
 
     /// This node's account of itself.
     pub fn status(&self) -> Status {
         let metrics = self.metrics();
-        let store = self.inner.store.store();
-        let (revision, hash) = with_rules(store.state_hash(), self.inner.store.rules().hash());
-        let room = self.inner.space.room();
+        let store = self.store.store();
+        let (revision, hash) = with_rules(store.state_hash(), self.store.rules().hash());
+        let room = self.space.room();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
         let not_ready_reason = self.trouble();
         Status {
@@ -289,12 +274,12 @@ impl Service {
             cluster_id: self.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: store.feature_level(),
-            addr: self.inner.options.advertise_addr.clone(),
-            http_addr: self.inner.options.http_addr.to_string(),
-            grpc_addr: self.inner.options.grpc_addr.clone(),
+            addr: self.options.advertise_addr.clone(),
+            http_addr: self.options.http_addr.to_string(),
+            grpc_addr: self.options.grpc_addr.clone(),
             role: self.role(&metrics).to_owned(),
             term: metrics.current_term,
-            leader_id: self.inner.readiness.leader(),
+            leader_id: self.readiness.leader(),
             ready: not_ready_reason.is_none(),
             not_ready_reason,
             last_log_index: metrics.last_log_index,
@@ -305,17 +290,17 @@ impl Service {
             revision,
             compacted_revision: store.compacted_revision(),
             state_hash: format!("{hash:016x}"),
-            data_bytes: store.disk_bytes() + self.inner.data.log_bytes(),
+            data_bytes: store.disk_bytes() + self.data.log_bytes(),
             disk_free_bytes: room.free,
             disk_total_bytes: room.total,
-            disk_reserve_bytes: self.inner.space.reserve(),
+            disk_reserve_bytes: self.space.reserve(),
             resident_bytes: resident_bytes(),
-            uptime_seconds: self.inner.started.elapsed().as_secs(),
+            uptime_seconds: self.started.elapsed().as_secs(),
             alarms: self.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
-            certificate_days: self.inner.certificate_days.get().map(|days| days()),
+            certificate_days: self.certificate_days.get().map(|days| days()),
             damage: self.damage(),
-            rebuilt_ms: self.inner.soundness.rebuilt_ms,
-            superseded: self.inner.transport.departed(),
+            rebuilt_ms: self.soundness.rebuilt_ms,
+            superseded: self.transport.departed(),
         }
     }
 
@@ -335,16 +320,16 @@ impl Service {
     ///
     /// # Errors
     /// None today; unreachable members are part of the answer.
-    pub(super) async fn members(&self) -> Result<Members, Error> {
+    pub(super) async fn members(&self, patience: Duration) -> Result<Members, Error> {
         let view = self.view();
-        let progress = self.known_progress().await;
+        let progress = self.known_progress(patience).await;
         let voters: std::collections::BTreeSet<_> = view.membership.voter_ids().collect();
         let nodes: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
         let asked = nodes.iter().map(|(id, addr)| self.status_of(*id, addr));
         let statuses = join_all(asked).await;
         let answers =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
-        let leader_id = self.inner.readiness.leader().filter(|leader| answers(*leader));
+        let leader_id = self.readiness.leader().filter(|leader| answers(*leader));
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
             let matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
@@ -369,11 +354,12 @@ impl Service {
     }
 
     /// The leader's last index and each member's matching one, if a leader tells.
-    async fn known_progress(&self) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
+    async fn known_progress(&self, patience: Duration) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
         if self.view().leader.is_none() {
             return (None, Vec::new());
         }
-        let asked = tokio::time::timeout(STATUS_TIMEOUT, self.manage(ManageRequest::Replication)).await;
+        let asked =
+            tokio::time::timeout(STATUS_TIMEOUT, self.manage(ManageRequest::Replication, patience)).await;
         match asked {
             Ok(Ok(ManageResponse::Replication { last_log_index, matched })) => (last_log_index, matched),
             Ok(_) | Err(_) => (None, Vec::new()),
@@ -386,7 +372,6 @@ impl Service {
         }
         let body = bytes::Bytes::from_static(b"{}");
         let answer = self
-            .inner
             .transport
             .call_as(Purpose::Forward, id, addr, "/peer-status", JSON, body, STATUS_TIMEOUT)
             .await
@@ -396,7 +381,7 @@ impl Service {
             })?;
         let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         let (addr, http_addr) = (status.client_addr(), status.client_http_addr());
-        self.inner.client_addrs.remember(status.node_id, addr, http_addr);
+        self.client_addrs.remember(status.node_id, addr, http_addr);
         Ok(status)
     }
 
@@ -407,7 +392,7 @@ impl Service {
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node_id();
         let internal = |reason: String| Error::Internal { node, reason };
-        let Some(applied) = self.inner.store.applied_log_id() else {
+        let Some(applied) = self.store.applied_log_id() else {
             return Err(Error::Conflict {
                 code: "conflict",
                 message: format!(
@@ -415,7 +400,7 @@ impl Service {
                 ),
             });
         };
-        let trigger = self.inner.raft.trigger();
+        let trigger = self.raft.trigger();
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         loop {
             // Asked for again and again: it is put off while a snapshot is being sent.
@@ -430,7 +415,7 @@ impl Service {
                 )));
             }
         }
-        let Some((meta, snapshot_id)) = self.inner.store.current_snapshot() else {
+        let Some((meta, snapshot_id)) = self.store.current_snapshot() else {
             return Err(internal("the snapshot that was just built is gone".to_owned()));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);
@@ -455,7 +440,7 @@ impl Service {
         deadline: Instant,
         condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
     ) -> bool {
-        let mut metrics = self.inner.raft.metrics();
+        let mut metrics = self.raft.metrics();
         loop {
             if condition(&metrics.borrow_watched()) {
                 return true;

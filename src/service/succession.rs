@@ -22,8 +22,12 @@ impl Service {
     ///
     /// # Errors
     /// When there is no such voter or it does not take over in time.
-    pub(super) async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
-        match self.manage(ManageRequest::TransferLeader { to }).await? {
+    pub(super) async fn transfer_leader(
+        &self,
+        to: Option<NodeId>,
+        patience: Duration,
+    ) -> Result<NodeId, Error> {
+        match self.manage(ManageRequest::TransferLeader { to }, patience).await? {
             ManageResponse::Leader(id) => Ok(id),
             other @ (ManageResponse::Done
             | ManageResponse::Replication { .. }
@@ -51,9 +55,9 @@ impl Service {
             None => self.successor_among(&others).await?,
         };
         self.ready_to_lead(to).await?;
-        let triggered = self.inner.raft.trigger().transfer_leader(to).await;
+        let triggered = self.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|fatal| Error::Internal { node: mine, reason: fatal.to_string() })?;
-        let mut view = self.inner.view.clone();
+        let mut view = self.view.clone();
         let changed = view.wait_for(|view| view.leader == Some(to));
         match tokio::time::timeout(TRANSFER_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(to),

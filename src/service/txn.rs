@@ -7,8 +7,6 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
-
 use super::caller::Caller;
 use super::check::{check_range, check_txn};
 use super::consistency::Consistency;
@@ -18,8 +16,8 @@ use crate::access::Request;
 use crate::command::{
     Command, Idempotency, MAX_BUMPED_REVISION, Op, OpOutcome, OutcomeResult, Txn, TxnOutcome, Write,
 };
+use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::inflight::InflightBytes;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
 use crate::mvcc::{Meter, ReadError, Room, Store};
 use crate::store::MAX_ANSWER_BYTES;
@@ -50,7 +48,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(i64, TxnOutcome), Error> {
         check_txn(&txn, self.limits())?;
-        RequestCounters::add(&self.service.inner.counters.txns);
+        RequestCounters::add(&self.service.counters.txns);
         if txn.is_read_only() {
             return self.read_txn(txn, consistency).await;
         }
@@ -67,10 +65,8 @@ impl Caller {
         let (at_once, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let asked = Arc::clone(&txn);
         let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| store.read_txn(&txn, room, meter);
-        let ((revision, done), room) = self
-            .service
-            .read_into_room(reading.deadline, at_once, MAX_ANSWER_BYTES, self.inflight(), read)
-            .await?;
+        let ((revision, done), room) =
+            self.read_into_room(reading.deadline, at_once, MAX_ANSWER_BYTES, read).await?;
         self.end_read(Request::Txn(&asked), &reading).await?;
         if is_cut(&done) {
             return Err(self.no_room(&room));
@@ -94,8 +90,7 @@ impl Caller {
         let at_once = reads_one_key(&request);
         let most = if request.keys_only { MAX_BYTES_OF_KEYS } else { MAX_ANSWER_BYTES };
         let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| store.read(&request, room, meter);
-        let ((revision, found), room) =
-            self.service.read_into_room(reading.deadline, at_once, most, self.inflight(), read).await?;
+        let ((revision, found), room) = self.read_into_room(reading.deadline, at_once, most, read).await?;
         self.end_read(Request::Read(&keys), &reading).await?;
         if found.truncated {
             return Err(self.no_room(&room));
@@ -112,7 +107,7 @@ impl Caller {
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<i64, Error> {
         let outcome = self.write(Command::of(Write::Compact { revision })).await?;
         if physical {
-            self.service.reclaimed(revision).await?;
+            self.service.reclaimed(revision, self.deadline()).await?;
         }
         Ok(outcome.revision)
     }
@@ -136,35 +131,33 @@ impl Caller {
         }
         Ok(outcome.revision)
     }
-}
 
-impl Service {
     /// Reads where it is, if that can be done `at_once`, or else as a scan; answers what
-    /// was read with the room that it takes, which is `most` bytes at most and counts as `inflight`.
+    /// was read with the room that it takes, which is `most` bytes at most and counts as in flight.
     pub(super) async fn read_into_room<T: Send + 'static>(
         &self,
-        deadline: Instant,
+        deadline: Deadline,
         at_once: bool,
         most: usize,
-        inflight: Arc<InflightBytes>,
         read: impl Fn(&Store, &mut Room, &Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<(T, Room), Error> {
+        let inflight = self.inflight();
         let read = move |store: &Store, meter: &Meter<'_>| {
             let mut room = Room::counted(most, &inflight);
             read(store, &mut room, meter).map(|found| (found, room))
         };
         if at_once {
-            let found = read(&self.inner.store.store(), &Meter::unlimited());
-            return found.map_err(|error| self.why_not_read(error));
+            let found = read(&self.service.store.store(), &Meter::unlimited());
+            return found.map_err(|error| self.service.why_not_read(error));
         }
-        self.scan(deadline, read).await
+        self.service.scan(self.holder(), deadline, read).await
     }
+}
 
+impl Service {
     /// Waits until this node holds nothing that only revisions below `revision`
     /// needed.
-    async fn reclaimed(&self, revision: i64) -> Result<(), Error> {
-        let timeout = self.patience();
-        let deadline = Instant::now() + timeout;
+    async fn reclaimed(&self, revision: i64, deadline: Deadline) -> Result<(), Error> {
         let late = |what: &str| {
             Error::StillRunning(format!(
                 "revision {revision} is compacted, but node {} {what}",
@@ -173,16 +166,16 @@ impl Service {
         };
         // Compaction takes effect with the batch that applies it, and this node may
         // have forwarded it and not applied it yet.
-        let mut applied = self.inner.store.watch_applied();
-        let reached = applied.wait_for(|_| self.inner.store.store().compacted_revision() >= revision);
-        match tokio::time::timeout_at(deadline, reached).await {
+        let mut applied = self.store.watch_applied();
+        let reached = applied.wait_for(|_| self.store.store().compacted_revision() >= revision);
+        match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return Err(self.state_machine_stopped()),
             Err(_) => return Err(late("does not know it yet")),
         }
-        let store = self.inner.store.clone();
-        let until = deadline.into_std();
-        let waiting = self.inner.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
+        let store = self.store.clone();
+        let until = deadline.at.into_std();
+        let waiting = self.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
         match waiting.await {
             Ok(Ok(true)) => Ok(()),
             Ok(Ok(false)) => Err(late("is still removing what it made obsolete")),

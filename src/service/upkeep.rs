@@ -1,5 +1,6 @@
 //! Carries out what [`Retention`] decides: has snapshots built and the log shortened.
 
+use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -18,18 +19,18 @@ const COUNT: Duration = Duration::from_secs(5);
 
 /// Looks after log and snapshots for as long as there is a `service`, which is asked for
 /// anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, retention: Retention) {
+pub(super) async fn run(service: Weak<Service>, retention: Retention) {
     let (mut stale_bytes, mut counted) = (0, Instant::now());
     // Up to where the log was last asked to go.
     let mut asked = 0;
     loop {
         tokio::time::sleep(LOOK).await;
-        let Some(node) = service() else { return };
+        let Some(node) = service.upgrade() else { return };
         if node.needs_its_log() {
             continue;
         }
         if counted.elapsed() >= COUNT {
-            let store = node.inner.store.clone();
+            let store = node.store.clone();
             stale_bytes = tasks::spawn_blocking(move || store.stale_bytes()).await.unwrap_or(0);
             counted = Instant::now();
         }
@@ -37,8 +38,8 @@ pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, retention:
         if retention.is_due(&has) {
             let (is_overdue, is_stale) =
                 (retention.is_overdue(has.log_bytes, &has), retention.is_stale(&has));
-            node.inner.store.demand_snapshot(is_overdue, is_stale);
-            if node.inner.raft.trigger().snapshot().await.is_err() {
+            node.store.demand_snapshot(is_overdue, is_stale);
+            if node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
             // Of the next one nothing is known yet.
@@ -50,15 +51,15 @@ pub(super) async fn run(service: impl Fn() -> Option<Service> + Send, retention:
 
 impl Service {
     pub(super) fn holdings(&self, stale_bytes: u64) -> Holdings {
-        let store = &self.inner.store;
+        let store = &self.store;
         let snapshot = store.snapshot_index();
         let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
         Holdings {
             entries: applied.saturating_sub(snapshot),
-            log_bytes: self.inner.log.bytes_after(snapshot),
+            log_bytes: self.log.bytes_after(snapshot),
             stale_bytes,
             state_bytes: store.store().disk_bytes(),
-            is_short: matches!(self.inner.space.level(), Level::Critical | Level::Short),
+            is_short: matches!(self.space.level(), Level::Critical | Level::Short),
         }
     }
 
@@ -67,33 +68,33 @@ impl Service {
     /// instead.
     async fn shorten_log(&self, retention: &Retention, has: &Holdings, asked: &mut u64) {
         let (snapshot, purged, is_leader) = {
-            let metrics = self.inner.raft.metrics();
+            let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |log_id| log_id.index);
             (index(metrics.snapshot), index(metrics.purged), metrics.state == ServerState::Leader)
         };
-        let log = &self.inner.log;
+        let log = &self.log;
         let by_entries = retention.keep_entries.map_or(0, |keep| snapshot.saturating_sub(keep));
         let wanted = log.cut_keeping(snapshot, retention.keep_bytes).max(by_entries);
         let upto = self.purgeable(wanted, snapshot, has);
-        if upto > purged.max(*asked) && self.inner.raft.trigger().purge_log(upto).await.is_ok() {
+        if upto > purged.max(*asked) && self.raft.trigger().purge_log(upto).await.is_ok() {
             *asked = upto;
         }
         // No follower has to do with what waits for the archive.
         let archives = log.bytes_after(upto).saturating_sub(log.bytes_after(wanted));
         let log_bytes = log.bytes_after(purged).saturating_sub(archives);
         let is_held_up = upto > purged && retention.is_overdue(log_bytes, has);
-        self.inner.transport.give_up_behind(if is_leader && is_held_up { upto } else { 0 });
+        self.transport.give_up_behind(if is_leader && is_held_up { upto } else { 0 });
     }
 
     /// Up to where the log may be purged of what lies up to `upto`: what is archived, and what is too much to
     /// wait for the archive in front of the snapshot.
     pub(super) fn purgeable(&self, upto: u64, snapshot: u64, has: &Holdings) -> u64 {
-        if self.inner.options.archive.is_none() {
+        if self.options.archive.is_none() {
             return upto;
         }
-        let archived = self.inner.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
-        let most = has.archive_bytes(self.inner.space.room().free);
-        upto.min(archived.max(self.inner.log.cut_keeping(snapshot, most)))
+        let archived = self.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
+        let most = has.archive_bytes(self.space.room().free);
+        upto.min(archived.max(self.log.cut_keeping(snapshot, most)))
     }
 }

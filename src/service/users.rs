@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use kvorum_jwt::SignError;
 
@@ -11,6 +12,7 @@ use super::credentials::fingerprint;
 use super::handle::Service;
 use crate::access::{AccessChange, AccessRefusal, Author, MEMBERS_KEY, Request, Right, Rules};
 use crate::command::{Command, Write};
+use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 
@@ -32,13 +34,13 @@ impl Service {
             // A user who was made through another node is known here too.
             let deadline = self.deadline();
             self.wait_for(Consistency::Linearizable, deadline).await?;
-            if !self.inner.store.rules().is_enabled() {
+            if !self.store.rules().is_enabled() {
                 return Err(AccessRefusal::NotEnabled.into());
             }
             // Always anew: the work of a login also bounds how many tokens somebody can make.
             let at = self.verify_password(name, password, deadline).await?;
-            if let Some(signed) = &self.inner.options.signed_tokens {
-                let rules = self.inner.store.rules_now();
+            if let Some(signed) = &self.options.signed_tokens {
+                let rules = self.store.rules_now();
                 if !rules.recognizes(name, at) {
                     if tries < LOGINS {
                         continue;
@@ -50,10 +52,10 @@ impl Service {
             let letters = random_letters()
                 .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
             let login = Write::Login { name: name.to_owned(), token: fingerprint(&letters), at };
-            match self.write(Command::of(login)).await {
+            match self.write(Command::of(login), self.deadline()).await {
                 Ok(_) => {
                     // The login is applied here, so that its place in the log is no later.
-                    let index = self.inner.store.applied_index().load(Ordering::Acquire);
+                    let index = self.store.applied_index().load(Ordering::Acquire);
                     return Ok(format!("{letters}.{index}"));
                 }
                 Err(Error::Access(AccessRefusal::WrongPassword)) if tries < LOGINS => {}
@@ -71,15 +73,15 @@ impl Service {
     /// Gives the members a key by which they know each other, unless they have one: once callers
     /// are asked who they are, nobody may pass for a member who has none. It comes before the
     /// first change of users, so that all members have it before it counts.
-    async fn share_members_key(&self) -> Result<(), Error> {
-        if self.inner.store.rules().members_key().is_some() {
+    async fn share_members_key(&self, patience: Duration) -> Result<(), Error> {
+        if self.store.rules().members_key().is_some() {
             return Ok(());
         }
         let letters = random_letters()
             .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
         let key = format!("{MEMBERS_KEY}{letters}");
         let sharing = Command::of(Write::Access(AccessChange::ShareKey { key }));
-        self.write(sharing.by(Author::Operator)).await.map(drop)
+        self.write(sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
     }
 }
 
@@ -97,8 +99,8 @@ impl Caller {
     /// # Errors
     /// When `request` is not allowed, or no leader confirms in time.
     async fn rules_for(&self, request: Request<'_>) -> Result<Arc<Rules>, Error> {
-        self.look(request, Consistency::Linearizable, self.service.deadline()).await?;
-        Ok(self.service.inner.store.rules_now())
+        self.look(request, Consistency::Linearizable, self.deadline()).await?;
+        Ok(self.service.store.rules_now())
     }
 
     /// Whether callers are asked who they are, and the revision of the rules; anybody may know.
@@ -107,7 +109,7 @@ impl Caller {
     /// For a token that is not valid.
     pub async fn access_status(&self) -> Result<(bool, u64), Error> {
         self.ask(Request::Greet).await?;
-        let rules = self.service.inner.store.rules_now();
+        let rules = self.service.store.rules_now();
         Ok((rules.is_enabled(), rules.revision()))
     }
 
@@ -162,7 +164,7 @@ impl Caller {
         let described = format!("{change:?}");
         let command = Command::of(Write::Access(change));
         self.begin_write(&command).await?;
-        self.service.share_members_key().await?;
+        self.service.share_members_key(self.patience()).await?;
         self.write(command).await?;
         tracing::info!(change = described, "users and roles were changed through this node");
         Ok(())

@@ -43,12 +43,12 @@ pub struct Watches {
 impl Caller {
     /// A stream of watchers, of which there are none yet.
     pub fn watches(&self) -> Watches {
-        let inner = &self.service.inner;
+        let service = &self.service;
         Watches {
             caller: self.clone(),
-            session: inner.watch.session(),
+            session: service.watch.session(),
             author: None,
-            rules: inner.store.watch_rules(),
+            rules: service.store.watch_rules(),
             forbidden: HashMap::new(),
         }
     }
@@ -84,7 +84,7 @@ impl Watches {
 
     fn why_forbidden(&self, keys: &KeyRange) -> Option<AccessRefusal> {
         let author = self.author.as_ref()?;
-        self.caller.service.inner.store.rules().judge_reading(author, keys)
+        self.caller.service.store.rules().judge_reading(author, keys)
     }
 
     /// Ends a watcher; see [`WatchSession::cancel`].

@@ -14,13 +14,13 @@ use crate::sockets::Client;
 
 /// The service layer, with what answers to etcd's clients carry besides.
 pub struct Context {
-    service: Service,
+    service: Arc<Service>,
     runtime: Handle,
 }
 
 impl Context {
     /// Answers by `service`; what outlives a call runs on `runtime`.
-    pub fn new(service: Service, runtime: Handle) -> Self {
+    pub fn new(service: Arc<Service>, runtime: Handle) -> Self {
         Self { service, runtime }
     }
 
@@ -44,7 +44,7 @@ impl Context {
     }
 
     /// The layer that carries requests out, for what is no caller's.
-    pub(super) fn service(&self) -> &Service {
+    pub(super) fn service(&self) -> &Arc<Service> {
         &self.service
     }
 

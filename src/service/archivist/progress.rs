@@ -12,7 +12,7 @@ use super::LOOK;
 /// How far the archive has come; shared by the archivist, which writes it, and all who tell of it.
 /// Nothing in it ever changes on a node without `backup_to`.
 #[derive(Debug, Default)]
-pub(in crate::service) struct Progress {
+pub(crate) struct Progress {
     figures: Mutex<ArchiveFigures>,
 }
 

@@ -56,7 +56,7 @@ struct Turns<'a> {
 impl<'a> Turns<'a> {
     /// The archive of the cluster `owner`, worked on by `node`.
     fn new(node: &'a Node, target: &Path, owner: &Node) -> Self {
-        let archivist = Archivist::new(desk(&node.replica.service.inner, options(target)));
+        let archivist = Archivist::new(desk(&node.replica.service, options(target)));
         let target = Target::open(target.to_str().unwrap(), None).unwrap();
         let archive = target.archive(&owner.replica.service.cluster_id().unwrap());
         Self { node, archivist, archive }
@@ -86,7 +86,7 @@ impl<'a> Turns<'a> {
     /// The trouble that stays until somebody does something.
     fn fault(&self) -> Option<String> {
         self.archivist.show(None);
-        self.node.replica.service.inner.archivist.figures().fault
+        self.node.replica.service.archivist.figures().fault
     }
 }
 
@@ -128,7 +128,7 @@ fn a_leader_archives_by_itself_what_leads_to_its_state() {
         config.archive = Some(options(folder.path()));
         config.bcrypt_cost = 4;
     });
-    let figures = || node.replica.service.inner.archivist.figures();
+    let figures = || node.replica.service.archivist.figures();
     let archived = |revision| eventually(|| figures().archived.is_some_and(|end| end.revision >= revision));
     archived(write(&node, "a"));
     // Users take no revision.
@@ -182,7 +182,7 @@ fn leaders_that_take_turns_and_a_target_that_was_away_leave_one_chain() {
         assert!(matches!(failed, Err(Trouble::Target(_))), "{failed:?}");
         assert!(one.archivist.note(&failed));
     }
-    let figures = node.replica.service.inner.archivist.figures();
+    let figures = node.replica.service.archivist.figures();
     assert!(figures.failure.is_some_and(|failure| failure.contains("archive")));
     fs::remove_file(&target).unwrap();
     fs::rename(&hidden, &target).unwrap();

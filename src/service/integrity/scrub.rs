@@ -6,15 +6,16 @@
 //! now is the time to know. If it meets damage itself, it reads that file once more after a pause.
 
 use std::ops::ControlFlow;
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::handle::Service;
 use super::SECOND_LOOK;
 use crate::error::StorageError;
+use crate::service::handle::Service;
 use crate::store::Reading;
 
 /// Bytes that are read in a second at most: a small part of what a disk can do, and a terabyte in a day.
@@ -30,12 +31,9 @@ const SPREAD: u64 = 8;
 
 /// Reads everything each `interval`, for as long as there is a `service`, which is asked for anew each time,
 /// so that a task which waits keeps nothing open. Ends when damage is certain.
-pub(super) async fn run(
-    service: impl Fn() -> Option<Service> + Clone + Send + Sync + 'static,
-    interval: Duration,
-) {
-    let Some(node) = service() else { return };
-    let mut damage = node.inner.store.watch_damage();
+pub(super) async fn run(service: Weak<Service>, interval: Duration) {
+    let Some(node) = service.upgrade() else { return };
+    let mut damage = node.store.watch_damage();
     let mut pause = interval / PARTS * (1 + u32::try_from(node.node_id() % SPREAD).unwrap_or_default());
     drop(node);
     loop {
@@ -54,18 +52,15 @@ pub(super) async fn run(
 }
 
 /// Reads everything once, or up to the first damage; `None` if there is no service any more.
-async fn read_all(
-    service: &(impl Fn() -> Option<Service> + Clone + Send + Sync + 'static),
-    is_urgent: bool,
-) -> Option<()> {
+async fn read_all(service: &Weak<Service>, is_urgent: bool) -> Option<()> {
     let pace = if is_urgent { HURRY } else { PACE };
     let (mut read, begun) = (0, Instant::now());
     for part in [Part::State, Part::Log] {
         // Nothing stands in the place of a state that could not be opened.
-        if matches!(part, Part::State) && service()?.inner.store.is_void() {
+        if matches!(part, Part::State) && service.upgrade()?.store.is_void() {
             continue;
         }
-        let mut reading = part.begin(&service()?);
+        let mut reading = part.begin(service.upgrade()?.as_ref());
         let mut is_again = false;
         loop {
             let outcome;
@@ -76,7 +71,7 @@ async fn read_all(
                     break;
                 }
                 // A snapshot of a peer has taken its place, and was read when it came.
-                Err(_) if part.is_over(&reading, &service()?) => break,
+                Err(_) if part.is_over(&reading, service.upgrade()?.as_ref()) => break,
                 Err(error) if error.is_damage() && !is_again => {
                     tracing::warn!(%error, "a file of this node seems to be damaged; it is read again");
                     is_again = true;
@@ -92,7 +87,7 @@ async fn read_all(
     let seconds = begun.elapsed().as_secs();
     if is_urgent {
         tracing::warn!(read, seconds, "a read has met damage, and another one of all files has not");
-    } else if !service()?.inner.store.is_void() {
+    } else if !service.upgrade()?.store.is_void() {
         tracing::info!(
             read,
             seconds,
@@ -112,8 +107,8 @@ enum Part {
 impl Part {
     fn begin(self, node: &Service) -> Reading {
         match self {
-            Self::State => Reading::of(&node.inner.store.dir()),
-            Self::Log => Reading::of(&node.inner.data.log()),
+            Self::State => Reading::of(&node.store.dir()),
+            Self::Log => Reading::of(&node.data.log()),
         }
     }
 
@@ -124,8 +119,8 @@ impl Part {
 
     fn note_damage(self, node: &Service, error: &StorageError) {
         match self {
-            Self::State => node.inner.store.note_damage(error),
-            Self::Log => node.inner.log.note_damage(error),
+            Self::State => node.store.note_damage(error),
+            Self::Log => node.log.note_damage(error),
         }
     }
 }
@@ -133,17 +128,17 @@ impl Part {
 /// Goes on with a reading on a thread that may block, at most `pace` bytes in a second. Answers how many bytes
 /// all files were; `None` if the node is stopping.
 async fn go_on(
-    service: &(impl Fn() -> Option<Service> + Clone + Send + Sync + 'static),
+    service: &Weak<Service>,
     part: Part,
     mut reading: Reading,
     pace: u64,
 ) -> Option<(Reading, Result<Option<u64>, StorageError>)> {
-    let (runtime, service) = (service()?.inner.runtime.clone(), service.clone());
+    let (runtime, service) = (service.upgrade()?.runtime.clone(), service.clone());
     let working = runtime.spawn_blocking(move || {
         let (mut read, begun) = (0_u64, Instant::now());
         let outcome = reading.go_on(&mut |bytes| {
-            let Some(node) = service() else { return ControlFlow::Break(()) };
-            node.inner.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let Some(node) = service.upgrade() else { return ControlFlow::Break(()) };
+            node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
             drop(node);
             read += bytes;
             let due = Duration::from_millis(read.saturating_mul(1_000) / pace);
@@ -153,7 +148,7 @@ async fn go_on(
             }
             ControlFlow::Continue(())
         });
-        if let (Err(error), Some(node)) = (&outcome, service())
+        if let (Err(error), Some(node)) = (&outcome, service.upgrade())
             && !part.is_over(&reading, &node)
         {
             part.note_damage(&node, error);

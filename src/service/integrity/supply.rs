@@ -25,7 +25,7 @@ impl Service {
     /// True if this node's log leads from a snapshot of its own, or from its beginning, to the present. Reads the
     /// whole snapshot.
     pub(super) async fn has_ground(&self) -> bool {
-        let (store, purged) = (self.inner.store.clone(), self.inner.log.purged());
+        let (store, purged) = (self.store.clone(), self.log.purged());
         let looking = tasks::spawn_blocking(move || store.leads_on_from(purged));
         looking.await.unwrap_or(false)
     }
@@ -35,9 +35,8 @@ impl Service {
     /// # Errors
     /// The obstacle: nobody has one that helps, or can be reached.
     pub(super) async fn fetch_state(&self, roster: &Roster) -> Result<String, String> {
-        let inner = &self.inner;
-        let past = inner.log.purged().map_or(0, |purged| purged.index);
-        let leader = inner.readiness.leader();
+        let past = self.log.purged().map_or(0, |purged| purged.index);
+        let leader = self.readiness.leader();
         let mut members = roster.members_besides(self.node_id());
         // The leader has other things to do.
         members.sort_by_key(|(id, _)| Some(*id) == leader);
@@ -48,9 +47,9 @@ impl Service {
         }
         let mut refusals = Vec::new();
         for (id, addr) in members {
-            let kept = inner.store.await_state();
+            let kept = self.store.await_state();
             let asking =
-                inner.transport.call_as(Purpose::Forward, id, &addr, "/manage", JSON, body.clone(), LONGEST);
+                self.transport.call_as(Purpose::Forward, id, &addr, "/manage", JSON, body.clone(), LONGEST);
             let answer = asking.await;
             if let Some(name) = kept.take() {
                 tracing::info!(from = id, snapshot = name, "a sound state was sent to this node");
@@ -71,12 +70,11 @@ impl Service {
     /// # Errors
     /// When this node has no such state, or the member does not take it.
     pub(in crate::service) async fn send_state(&self, to: NodeId, past: u64) -> Result<(), Error> {
-        let inner = &self.inner;
         let unavailable = |reason: String| Error::Unavailable { reason, retry_after: RETRY_AFTER };
         if !self.is_sound() {
             return Err(unavailable("its own data is damaged, or not complete".to_owned()));
         }
-        let applied = inner.store.applied_index().load(Ordering::Acquire);
+        let applied = self.store.applied_index().load(Ordering::Acquire);
         if applied < past {
             return Err(unavailable(format!("it has applied the log up to {applied}, and {past} is needed")));
         }
@@ -84,7 +82,7 @@ impl Service {
         let Some(addr) = view.membership.get_node(&to).map(|member| member.addr.clone()) else {
             return Err(Error::NotFound(format!("node {to} is no member")));
         };
-        let store = inner.store.clone();
+        let store = self.store.clone();
         let copying = tasks::spawn_blocking(move || {
             let copy = store.copy()?;
             Ok::<_, crate::error::StorageError>((copy.files.meta()?, copy))
@@ -94,8 +92,8 @@ impl Service {
         tracing::info!(to, log_id = ?meta.last_log_id, "sending the state to a member whose own is damaged");
         let snapshot = Snapshot { meta, snapshot: copy.files.clone() };
         let never = std::future::pending();
-        let pace = inner.options.snapshot_pace;
-        let sending = snapshot_sender::send(&inner.transport, to, &addr, view.vote, snapshot, pace, never);
+        let pace = self.options.snapshot_pace;
+        let sending = snapshot_sender::send(&self.transport, to, &addr, view.vote, snapshot, pace, never);
         // The member keeps it, and refuses to install it at once.
         sending.await.map(|_| ()).map_err(|error| unavailable(error.to_string()))
     }

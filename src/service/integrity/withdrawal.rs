@@ -62,16 +62,15 @@ impl Service {
     /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in the
     /// way, that is worth another try later.
     pub(super) async fn withdraw(&self, damage: &str) {
-        let inner = &self.inner;
-        let soundness = &inner.soundness;
+        let soundness = &self.soundness;
         if *soundness.rebuilds.borrow() {
             return;
         }
         let roster = Roster::of(&self.view().membership);
-        inner.transport.withhold_snapshots();
+        self.transport.withhold_snapshots();
         let is_news = soundness.note_damage(damage);
         // Data that differs is another matter, for its node would tell what is wrong.
-        let is_legible = !inner.store.is_void() && self.has_damaged_files();
+        let is_legible = !self.store.is_void() && self.has_damaged_files();
         let is_last = is_legible && (self.is_alone(&roster) || self.is_needed(&roster).await);
         let was_last = soundness.note_last(is_last);
         if !is_last && (is_news || was_last) {
@@ -80,8 +79,8 @@ impl Service {
             let _ = tokio::time::timeout(PATIENCE, self.end_watches()).await;
         }
         // Its log is whole. As long as nobody leads, the others may need what only that one has.
-        let may_lead = if is_last { !inner.store.stands_still() } else { inner.readiness.leader().is_none() };
-        inner.suffrage.renounce(!may_lead);
+        let may_lead = if is_last { !self.store.stands_still() } else { self.readiness.leader().is_none() };
+        self.suffrage.renounce(!may_lead);
         if !may_lead && self.is_leader() {
             match tokio::time::timeout(PATIENCE, self.transfer_here(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
@@ -90,7 +89,7 @@ impl Service {
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness.asks_again(inner.options.compare_interval.unwrap_or_default()) {
+        if !soundness.asks_again(self.options.compare_interval.unwrap_or_default()) {
             return;
         }
         match self.prepare_to_mend(damage, &roster).await {
@@ -113,12 +112,12 @@ impl Service {
 
     /// True if files hold something else than what was written to them, rather than what others don't have.
     fn has_damaged_files(&self) -> bool {
-        self.inner.store.damage().is_some() || self.inner.store.tolerates_damage()
+        self.store.damage().is_some() || self.store.tolerates_damage()
     }
 
     /// True if the log must stay as it is, for the state may have to be made of it anew.
     pub(in crate::service) fn needs_its_log(&self) -> bool {
-        self.inner.store.tolerates_damage() || self.inner.soundness.has_withdrawn()
+        self.store.tolerates_damage() || self.soundness.has_withdrawn()
     }
 
     /// Says that the data is damaged, and goes on: nobody could serve in this node's place, and most of the
@@ -127,18 +126,17 @@ impl Service {
         let told = format!(
             "this node's data is damaged, and no other voter has all of it: {damage}; it serves what it can read, and {obstacle}. Stop all nodes and make one sound state of their folders (`kvorum recover`); if that fails, export what can be read (`kvorum export`), and restore a backup (`kvorum restore`)"
         );
-        if self.inner.soundness.note_difference(Some(told.clone()), false) {
+        if self.soundness.note_difference(Some(told.clone()), false) {
             tracing::error!("{told}");
         }
     }
 
     /// Sees to it that the next start can make the state anew, and notes that it is to.
     async fn prepare_to_mend(&self, damage: &str, roster: &Roster) -> Result<(), String> {
-        let inner = &self.inner;
         if !roster.addrs.contains_key(&self.node_id()) {
             return Err("it is no member of the cluster any more, so stop it".to_owned());
         }
-        let mut note = Rebuilding::over(&inner.data, Stage::Due, damage, unix_ms());
+        let mut note = Rebuilding::over(&self.data, Stage::Due, damage, unix_ms());
         refuse_if_in_vain(&note)?;
         // Changes that were applied wrongly are in this node's own snapshots too.
         let differs = !self.has_damaged_files();
@@ -148,7 +146,7 @@ impl Service {
             }
             note.snapshot = Some(self.fetch_state(roster).await?);
         }
-        let data = Arc::clone(&inner.data);
+        let data = Arc::clone(&self.data);
         let noted =
             tasks::spawn_blocking(move || note.note(&data)).await.map_err(|_| "the node is stopping")?;
         noted.map_err(|error| format!("its folder can't be marked: {error}"))
