@@ -14,10 +14,10 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError,
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::Instant;
 
-use super::consensus::wait_to_retry;
 use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
 use super::view::{RETRY_AFTER, leader_of};
+use super::writes::wait_to_retry;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{CallError, Purpose};

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::consensus::RETRY_PAUSE;
 use super::consistency::Consistency;
 use super::counters::RequestCounters;
 use super::handle::Service;
 use super::renewals::{LeaseRenewed, Renew, Renewed};
+use super::writes::RETRY_PAUSE;
 use crate::access::Request;
 use crate::command::{Command, Outcome, OutcomeResult, Write};
 use crate::error::Error;

@@ -2,7 +2,7 @@
 //!
 //! Fronts hand in commands and queries and get answers or an
 //! [`Error`](crate::error::Error); they need not know who leads. This layer
-//! proposes or forwards writes ([`consensus`]), confirms reads ([`read_index`]),
+//! proposes or forwards writes ([`writes`]), confirms reads ([`read_index`]),
 //! reads the local state ([`kv`], [`txn`]), keeps leases ([`lease`]) and alarms
 //! ([`alarm`], `space`), and guards changes of the membership ([`cluster`]). It knows no
 //! protocol.
@@ -12,11 +12,10 @@
 //! unknown never is: the caller is told so, since trying again could do it twice.
 
 pub mod alarm;
+pub mod backup;
 pub mod backup_status;
-pub mod backups;
 pub mod caller;
 pub mod cluster;
-pub mod consensus;
 mod consistency;
 pub mod etcd_export;
 pub mod handle;
@@ -29,11 +28,13 @@ pub mod member_list;
 pub mod read_index;
 pub mod report;
 mod scans;
+mod snapshots;
 pub mod status;
 mod succession;
 pub mod txn;
 pub mod users;
 pub mod watches;
+pub mod writes;
 
 mod admission;
 mod application;
@@ -77,15 +78,14 @@ mod standing;
 mod start;
 mod surveys;
 mod token_clock;
-mod upkeep;
 mod view;
 mod write_places;
 mod write_queue;
 
 pub use crate::openraft_network::traffic::PeerFigures;
 pub use application::{Application, NotTakenIn};
+pub use backup::{BACKUP_HELD_BYTES, Backup, BackupPlace};
 pub use backup_status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
-pub use backups::{BACKUP_HELD_BYTES, Backup, BackupPlace};
 pub use caller::Caller;
 pub use consistency::Consistency;
 pub use credentials::Credentials;

@@ -28,7 +28,7 @@ use super::token_clock::TokenClock;
 use super::write_places::WritePlaces;
 use super::{
     archivist, cards, compactor, etcd_export, feature_level, forwarder, integrity, joining, joint, lessor,
-    moments, peers, promotion, proposer, quota, space, upkeep, view,
+    moments, peers, promotion, proposer, quota, snapshots, space, view,
 };
 use crate::Raft;
 use crate::config::ArchiveConfig;
@@ -183,7 +183,7 @@ impl Service {
         service.runtime.spawn(lessor::run(move || leader.upgrade(), service.view.clone(), work));
         service.runtime.spawn(space::run(weak.clone()));
         service.runtime.spawn(quota::run(weak.clone(), service.view.clone()));
-        service.runtime.spawn(upkeep::run(weak.clone(), service.options.retention));
+        service.runtime.spawn(snapshots::run(weak.clone(), service.options.retention));
         service.runtime.spawn(feature_level::run(weak.clone(), service.view.clone()));
         service.runtime.spawn(cards::run(weak.clone(), service.view.clone()));
         if let Some(kept) = service.options.kept_history {

@@ -3,7 +3,7 @@
 //! The leader adds the log that was applied every few seconds ([`chain`]), and a copy of the state once a day
 //! ([`copies`]). All of it comes from the log and the state of this node, so that neither compaction nor
 //! limits nor rights of users are in the way. The others look how far the archive has come, since each node
-//! keeps the log for it as long as it can afford to (`upkeep.rs`).
+//! keeps the log for it as long as it can afford to (`snapshots.rs`).
 //!
 //! It holds nothing up. It has a thread of its own, which yields to all others, and a target that fails,
 //! fills up or is slow only makes it later. Reading alone is done by threads of the node (`entries.rs`).
