@@ -415,12 +415,20 @@ pub enum Error {
     },
 }
 
+/// The pause that a client is told to make before it tries an unavailable cluster again.
+pub const RETRY_AFTER: Duration = Duration::from_secs(1);
+
 /// The whole seconds to wait before a retry. A client that waited for zero seconds would spin.
 pub fn whole_seconds(retry_after: Duration) -> u64 {
     retry_after.as_millis().div_ceil(1_000).max(1) as u64
 }
 
 impl Error {
+    /// [`Self::Unavailable`] with the usual pause.
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER }
+    }
+
     /// The stable machine-readable code.
     pub fn code(&self) -> &'static str {
         match self {

@@ -35,8 +35,9 @@ use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
 use crate::origins::Origins;
 pub use crate::replica::StartError;
-use crate::replica::{Addrs, Replica, at_port, start_replica};
+use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
+use crate::service::local::at_port;
 use crate::store::data_dir::{DataDir, claim_restored};
 use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
 

@@ -4,7 +4,6 @@
 //! Wiring only. It knows no protocol: a node puts its servers around it, a simulation
 //! its network.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,7 +20,11 @@ use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
-use crate::service::{Retention, Service, ServiceOptions, ServiceParts, SignedTokens};
+pub use crate::service::local::Addrs;
+use crate::service::local::LocalNode;
+use crate::service::scans::Scans;
+use crate::service::soundness::Soundness;
+use crate::service::{Service, SignedTokens};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
 use crate::store::rebuilding::Rebuilding;
 use crate::store::refounding::adopt_state;
@@ -34,8 +37,6 @@ use crate::visits::{VisitOptions, Visits};
 /// room for the data.
 const LOG_BUFFER_SHARE: u64 = 256;
 const STATE_BUFFER_SHARE: u64 = 128;
-const SNAPSHOT_SHARE: u64 = 16;
-const KEEP_SHARE: u64 = 32;
 
 /// Entries in one append; the log store's byte limit cuts earlier.
 const MAX_PAYLOAD_ENTRIES: u64 = 2_048;
@@ -119,17 +120,6 @@ impl StartError {
     }
 }
 
-/// The addresses of a node.
-#[derive(Debug, Clone)]
-pub struct Addrs {
-    /// The one that peers are told to call.
-    pub advertise: String,
-    /// The one that serves clients.
-    pub http: SocketAddr,
-    /// The one that serves etcd's clients, if there is one.
-    pub grpc: Option<SocketAddr>,
-}
-
 /// A running replica.
 pub struct Replica {
     /// The door to everything that the node does.
@@ -186,9 +176,8 @@ pub async fn start_replica(
         .map_err(StartError::Config)?;
     transport.show_key_of(store.clone());
     transport.advertise(&addrs.advertise);
-    let pace =
-        Pace { bytes_per_second: config.snapshot_rate_bytes_per_second.map_or(0, std::num::NonZero::get) };
-    let network = Network::new(transport.clone(), pace);
+
+    let network = Network::new(transport.clone(), Pace::of(config));
     let mut raft_config = raft_config(config)?;
     // Raft may hold an election before `Suffrage` below has its say.
     let has_all = data.belonging().is_none_or(|it| it.catches_up_to.is_none());
@@ -204,13 +193,12 @@ pub async fn start_replica(
     let stand = move |may| standing.runtime_config().elect(may);
     let suffrage = Suffrage::new(Arc::clone(&data), log.durable(), runtime.clone(), stand)?;
 
-    let retention = Retention {
-        snapshot_entries: config.snapshot_log_entries,
-        snapshot_bytes: space.part(SNAPSHOT_SHARE, config.snapshot_log_bytes),
-        keep_bytes: space.part(KEEP_SHARE, config.log_bytes_to_keep),
-        keep_entries: config.archive.is_some().then_some(config.log_entries_to_keep),
-    };
-    let parts = ServiceParts {
+    let signed_tokens = SignedTokens::of_options(&config.auth_token);
+    let signed_tokens = signed_tokens.map_err(|error| StartError::Config(error.to_string()))?;
+    let visits = Visits::open(&visit_options(config), &inflight)?;
+    let node = LocalNode {
+        config: config.clone(),
+        addrs,
         raft: raft.clone(),
         log: log.clone(),
         store: store.clone(),
@@ -219,13 +207,10 @@ pub async fn start_replica(
         suffrage: suffrage.clone(),
         transport: transport.clone(),
         runtime: runtime.clone(),
-        inflight: Arc::clone(&inflight),
+        soundness: Soundness::of(&data, config.compare_interval.is_some()),
+        scans: Scans::default(),
     };
-    let mut options = service_options(config, addrs, secret.clone(), retention, pace);
-    let signed_tokens = SignedTokens::of_options(&config.auth_token);
-    options.signed_tokens = signed_tokens.map_err(|error| StartError::Config(error.to_string()))?;
-    options.visits = Visits::open(&visit_options(config), &inflight)?;
-    let service = Service::start(parts, options);
+    let service = Service::start(node, Arc::clone(&inflight), signed_tokens, visits);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
     Ok(Replica { service, raft, log, store, inbound, inflight })
 }
@@ -321,57 +306,12 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
     })
 }
 
-fn service_options(
-    config: &Config,
-    addrs: Addrs,
-    cluster_secret: Option<String>,
-    retention: Retention,
-    snapshot_pace: Pace,
-) -> ServiceOptions {
-    let Addrs { advertise, http, grpc } = addrs;
-    ServiceOptions {
-        limits: config.limits.clone(),
-        request_timeout: config.limits.request_timeout,
-        heartbeat_interval: config.heartbeat_interval,
-        catch_up_timeout: config.learner_catch_up_timeout,
-        max_waiting_writes: config.limits.max_inflight_requests,
-        retention,
-        snapshot_pace,
-        kept_history: config.kept_history,
-        compare_interval: config.compare_interval,
-        scrub_interval: config.scrub_interval,
-        quota_bytes: config.quota_bytes,
-        archive: config.archive.clone(),
-        idempotency_ttl: config.idempotency_ttl,
-        cluster_secret,
-        grpc_addr: grpc.map(|bound| at_port(&advertise, bound.port())),
-        advertise_addr: advertise,
-        http_addr: http,
-        card: config.etcd.as_ref().map(|node| node.card.clone()),
-        plan: config.etcd.as_ref().and_then(|node| node.plan.clone()),
-        progress_interval: config.etcd.as_ref().and_then(|node| node.progress_interval),
-        feature_level: config.feature_level,
-        signed_tokens: None,
-        visits: None,
-        auth_token_ttl: config.auth_token_ttl,
-        bcrypt_cost: config.bcrypt_cost,
-        clients_speak_tls: config.tls.clients.is_on(),
-        peers_speak_tls: config.tls.peers.is_on(),
-    }
-}
-
 fn visit_options(config: &Config) -> VisitOptions<'_> {
     VisitOptions {
         max_user_requests: config.limits.max_user_inflight_requests,
         max_user_bytes: config.limits.max_user_inflight_bytes,
         log: config.access_log.as_deref(),
     }
-}
-
-/// The host of `addr` with another port.
-pub(crate) fn at_port(addr: &str, port: u16) -> String {
-    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
-    format!("{host}:{port}")
 }
 
 #[cfg(test)]

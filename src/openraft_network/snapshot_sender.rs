@@ -11,6 +11,7 @@
 use std::fs::File;
 use std::future::Future;
 use std::io::{self, Read as _};
+use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,6 +35,7 @@ use super::transport::{PeerBody, Purpose, Transport};
 use super::wire::{
     BINARY_STREAM, Encoding, JSON_STREAM, Message as _, SnapshotFile, SnapshotFrame, encode_frame,
 };
+use crate::config::Config;
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::store::snapshot::SnapshotDir;
@@ -58,6 +60,13 @@ const MAX_ANSWER_BYTES: usize = 64 << 10;
 pub struct Pace {
     /// Bytes per second; zero is unlimited.
     pub bytes_per_second: u64,
+}
+
+impl Pace {
+    /// As `config` says.
+    pub fn of(config: &Config) -> Self {
+        Self { bytes_per_second: config.snapshot_rate_bytes_per_second.map_or(0, NonZero::get) }
+    }
 }
 
 impl Pace {

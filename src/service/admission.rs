@@ -78,7 +78,7 @@ impl Service {
             return Ok(());
         }
         let adding = || {
-            let (raft, addr) = (self.raft.clone(), addr.to_owned());
+            let (raft, addr) = (self.node.raft.clone(), addr.to_owned());
             async move { raft.add_learner(id, Member { addr }, false).await }
         };
         self.committed(adding, "adding the learner", patience).await
@@ -91,7 +91,7 @@ impl Service {
         addr: &str,
         introduction: &Introduction,
     ) -> Result<(), Error> {
-        let ours = self.data.belonging().map(|it| it.cluster_id.to_string());
+        let ours = self.node.data.belonging().map(|it| it.cluster_id.to_string());
         match &introduction.cluster_id {
             Some(theirs) if Some(theirs) != ours.as_ref() => Err(Error::Conflict {
                 code: "wrong_node",
@@ -99,27 +99,29 @@ impl Service {
                     "node {id} at {addr} belongs to another cluster ({theirs}); start it with an empty data folder"
                 ),
             }),
-            Some(_) | None if introduction.feature_level < self.feature_level() => Err(Error::Conflict {
-                code: "wrong_node",
-                message: format!(
-                    "node {id} at {addr} runs a release that understands feature level {}, and this cluster uses {}; start it with the release of the others",
-                    introduction.feature_level,
-                    self.feature_level()
-                ),
-            }),
+            Some(_) | None if introduction.feature_level < self.node.feature_level() => {
+                Err(Error::Conflict {
+                    code: "wrong_node",
+                    message: format!(
+                        "node {id} at {addr} runs a release that understands feature level {}, and this cluster uses {}; start it with the release of the others",
+                        introduction.feature_level,
+                        self.node.feature_level()
+                    ),
+                })
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
-        let patience = self.options.catch_up_timeout;
+        let patience = self.node.config.learner_catch_up_timeout;
         let deadline = Instant::now() + patience;
         // Beyond where the log ended when the node was let in, which it has to reach before it votes.
         let (wanted, _) = self.progress_of(id);
         loop {
             self.require_leadership()?;
             let (last, matched) = self.progress_of(id);
-            let has_applied = self.store.applied_index().load(Ordering::Acquire) > 0;
+            let has_applied = self.node.store.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= wanted && lacks_little(matched, last) {
                 return Ok(());
             }

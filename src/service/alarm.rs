@@ -5,11 +5,8 @@
 //! long as the node that answers it knows of an alarm that says the data may be
 //! damaged.
 
-use std::collections::BTreeSet;
-
 use super::caller::Caller;
 use super::consistency::Consistency;
-use super::handle::Service;
 use crate::access::Request;
 use crate::command::{Alarm, AlarmKind, Command, OutcomeResult, Write};
 use crate::error::Error;
@@ -38,7 +35,7 @@ impl Caller {
         for kind in own.into_iter().chain([kind]) {
             let outcome = self.write(Command::of(Write::Alarm { kind, member, raised })).await?;
             let OutcomeResult::Alarm { was_raised } = outcome.result else {
-                return Err(self.service.unexpected("an alarm"));
+                return Err(self.service.node.unexpected("an alarm"));
             };
             set = (outcome.revision, set.1 || was_raised);
         }
@@ -57,26 +54,5 @@ impl Caller {
     pub async fn alarms(&self) -> Result<(i64, Vec<Alarm>), Error> {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
         Ok((self.service.revision(), self.service.known_alarms()))
-    }
-}
-
-impl Service {
-    /// The raised alarms that this node knows of. It makes no difference here who raised them.
-    pub fn known_alarms(&self) -> Vec<Alarm> {
-        let named = |alarm: Alarm| match alarm.kind {
-            AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
-            AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
-        };
-        let alarms: BTreeSet<_> = self.store.store().alarms().into_iter().map(named).collect();
-        alarms.into_iter().collect()
-    }
-
-    /// Refuses a read of data that may be damaged. After the state is as recent as it must be:
-    /// whoever was told that the alarm is raised reads nothing any more.
-    pub(super) fn refuse_if_corrupt(&self) -> Result<(), Error> {
-        match self.store.store().alarm_of(AlarmKind::Corrupt) {
-            Some(Alarm { member, .. }) => Err(Error::Corrupt { member }),
-            None => Ok(()),
-        }
     }
 }

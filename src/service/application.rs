@@ -68,11 +68,6 @@ pub enum NotTakenIn {
 }
 
 impl Service {
-    /// True if this node is a member of a cluster, as of the last log entry that it has applied.
-    pub fn is_member(&self) -> bool {
-        self.store.has_member(self.node_id())
-    }
-
     /// Asks the node at `addr` to have this one taken into its cluster, as a learner, and as a voter
     /// later if it is to vote.
     ///
@@ -81,17 +76,17 @@ impl Service {
     pub async fn apply_at(&self, addr: &str, votes: bool) -> Result<(), NotTakenIn> {
         let refused = |reason: String| NotTakenIn::Refused { addr: addr.to_owned(), reason };
         let known = self.probe(ANY_NODE, addr).await.map_err(|error| refused(words_of(&error)))?;
-        if known.run == self.suffrage.run() {
+        if known.run == self.node.suffrage.run() {
             return Err(NotTakenIn::OwnAddress(addr.to_owned()));
         }
         let id = known.node_id;
         if known.cluster_id.is_none() {
             return Err(NotTakenIn::NoCluster { id, addr: addr.to_owned() });
         }
-        let (mine, my_addr) = (self.node_id(), self.options.advertise_addr.clone());
+        let (mine, my_addr) = (self.node_id(), self.node.addrs.advertise.clone());
         let application = Application { id: mine, addr: my_addr.clone(), votes };
         let body = serde_json::to_vec(&application).map_err(|error| refused(error.to_string()))?;
-        let transport = &self.transport;
+        let transport = &self.node.transport;
         let asking = transport.call_as(Purpose::Forward, id, addr, JOIN, JSON, body.into(), PATIENCE);
         let answer = match asking.await {
             Ok(answer) => answer,
@@ -116,7 +111,7 @@ impl Service {
     /// Has the leader take a node in that asks for it, and does not wait for it to catch up.
     pub async fn take_in(&self, application: Application) -> ManageResponse {
         let Application { id, addr, votes } = application;
-        match self.manage(ManageRequest::TakeIn { id, addr, votes }, self.patience()).await {
+        match self.manage(ManageRequest::TakeIn { id, addr, votes }, self.node.patience()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node_id(), error)),
         }

@@ -94,10 +94,10 @@ impl Turn {
             node,
             site: service.archive_site()?,
             makes_tests: is_member && makes_tests(view.state, view.membership.nodes().count()),
-            folder: service.data.root().to_owned(),
-            space: Arc::clone(&service.space),
+            folder: service.node.data.root().to_owned(),
+            space: Arc::clone(&service.node.space),
             surveys: Arc::clone(&service.surveys),
-            runtime: service.runtime.clone(),
+            runtime: service.node.runtime.clone(),
         })
     }
 

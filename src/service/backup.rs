@@ -17,7 +17,6 @@ use super::caller::Caller;
 use super::consistency::Consistency;
 use super::etcd_export::SPARED_BYTES;
 use super::status::with_rules;
-use super::view::RETRY_AFTER;
 use crate::NodeId;
 use crate::access::Request;
 use crate::error::{Error, StorageError};
@@ -77,10 +76,10 @@ impl BackupPlace {
         let Self { caller, place } = self;
         let service = &caller.service;
         let (node, cluster) = (service.node_id(), service.cluster_id().unwrap_or_default());
-        let (store, space) = (service.store.clone(), Arc::clone(&service.space));
+        let (store, space) = (service.node.store.clone(), Arc::clone(&service.node.space));
         let (begun, beginning) = oneshot::channel();
         let (next, pieces) = mpsc::channel(PIECES_AHEAD);
-        service.runtime.spawn_blocking(move || {
+        service.node.runtime.spawn_blocking(move || {
             // Given back once the copy is gone.
             let _place = place;
             let copied = copy(&store, node, cluster);
@@ -133,7 +132,7 @@ fn copy(store: &StateMachineStore, node: NodeId, cluster_id: String) -> Result<(
         let reason = format!(
             "no backup is made on node {node}: its disk has {free} bytes free, and {SPARED_BYTES} are needed; ask another node"
         );
-        return Err(Error::Unavailable { reason, retry_after: RETRY_AFTER });
+        return Err(Error::unavailable(reason));
     }
     let copy = store.copy().map_err(broken)?;
     let header = header_of(&copy.files, node, cluster_id).map_err(broken)?;

@@ -110,20 +110,20 @@ impl Caller {
 impl Service {
     /// The archive of the cluster; `None` if the node ships to none, or belongs to no cluster yet.
     pub(super) fn archive_site(&self) -> Option<Site> {
-        let (config, cluster_id) = self.options.archive.clone().zip(self.cluster_id())?;
+        let (config, cluster_id) = self.node.config.archive.clone().zip(self.cluster_id())?;
         Some(Site { config, cluster_id: self.archivist.figures().line.unwrap_or(cluster_id) })
     }
 
     async fn backup_status(&self, patience: Duration) -> BackupStatus {
         let mut status = BackupStatus { cluster_id: self.cluster_id(), ..BackupStatus::default() };
-        let Some(config) = &self.options.archive else { return status };
+        let Some(config) = &self.node.config.archive else { return status };
         status.target = Some(config.target.clone());
         let found = match self.archive_site() {
             // There is an answer also where the target gives none.
             Some(site) => {
                 status.cluster_id = Some(site.cluster_id.clone());
                 let deadline = Instant::now() + patience / 2;
-                self.surveys.look(&site, Duration::ZERO, deadline, &self.runtime).await
+                self.surveys.look(&site, Duration::ZERO, deadline, &self.node.runtime).await
             }
             None => Found::default(),
         };
@@ -161,7 +161,7 @@ impl Service {
 
     /// The figures of the archive, if there is one.
     pub(super) fn backup_figures(&self, out: &mut Figures) {
-        if self.options.archive.is_none() {
+        if self.node.config.archive.is_none() {
             return;
         }
         let (shipped, found) = (self.archivist.figures(), self.surveys.latest());

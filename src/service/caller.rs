@@ -19,8 +19,9 @@ use tokio::sync::OnceCell;
 
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
-use super::handle::{Service, url};
+use super::handle::Service;
 use super::load::{Asker, Place};
+use super::local::url;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
@@ -138,14 +139,14 @@ pub(super) struct Reading<'a> {
 impl Service {
     /// The caller who shows these credentials. They are looked at with its first request.
     pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
-        let secrets = [self.options.cluster_secret.as_ref(), self.operator_token.get()];
-        let signed = self.options.signed_tokens.as_ref();
+        let secrets = [self.node.secret(), self.operator_token.get().map(String::as_str)];
+        let signed = self.signed_tokens.as_ref();
         let Credentials { by_tls, from, reads_only, .. } = credentials;
-        let shown = Shown::of(credentials, secrets.into_iter().flatten().map(String::as_str), signed);
+        let shown = Shown::of(credentials, secrets.into_iter().flatten(), signed);
         Caller {
             service: Arc::clone(self),
             asker: from.map(Holder::at).unwrap_or_default().into(),
-            patience: self.patience(),
+            patience: self.node.patience(),
             shown: shown.map(Arc::new),
             visit: None,
             by_tls,
@@ -162,7 +163,7 @@ impl Caller {
     /// leaves in doubt what has certainly not happened.
     #[must_use]
     pub fn within(self, patience: Duration) -> Self {
-        Self { patience: patience.min(self.service.patience()), ..self }
+        Self { patience: patience.min(self.service.node.patience()), ..self }
     }
 
     /// The same caller, who goes away after this time, if that was said. Its front ends the request then; a
@@ -226,7 +227,7 @@ impl Caller {
 
     /// The URL at which members reach one of them.
     pub fn peer_url(&self, addr: &str) -> String {
-        self.service.peer_url(addr)
+        self.service.node.peer_url(addr)
     }
 
     /// The URL at which clients that come as this one does reach a member. While a cluster changes over
@@ -282,7 +283,7 @@ impl Caller {
     /// [`AccessRefusal::Anonymous`], [`AccessRefusal::InvalidToken`] or
     /// [`AccessRefusal::WrongPassword`], and when none of them can be found out.
     pub async fn refuse_strangers(&self) -> Result<(), Error> {
-        let store = &self.service.store;
+        let store = &self.service.node.store;
         if !store.rules().is_enabled() {
             return Ok(());
         }
@@ -299,7 +300,7 @@ impl Caller {
 
     /// Whether this node knows the token, if there is one and the node must know it by now.
     fn knows_token(&self, shown: &Shown) -> Option<bool> {
-        let store = &self.service.store;
+        let store = &self.service.node.store;
         let (is_known, must_be) = match shown.token.as_ref()? {
             Token::Known { fingerprint, from } => {
                 // Before the look: a login may be applied between the two.
@@ -320,7 +321,7 @@ impl Caller {
     /// uses meanwhile, and ends with the user's rights.
     #[must_use]
     pub fn lasting(&self) -> Self {
-        let author = self.author(&self.service.store.rules()).ok();
+        let author = self.author(&self.service.node.store.rules()).ok();
         let named = author.filter(|author| matches!(author, Author::User { .. }));
         let shown = named.map(|author| Arc::new(Shown { author: Some(author), ..Shown::default() }));
         let shown = shown.or_else(|| self.shown.clone());
@@ -335,7 +336,7 @@ impl Caller {
         }
         if shown.is_secret {
             // Members of an older release know no author, and no users.
-            let has_authors = self.service.feature_level() >= NAMED_LEVEL;
+            let has_authors = self.service.node.feature_level() >= NAMED_LEVEL;
             return Ok(if has_authors { Author::Operator } else { Author::Anyone });
         }
         if !rules.is_enabled() {
@@ -343,7 +344,7 @@ impl Caller {
         }
         match (&shown.token, &shown.login) {
             (Some(Token::Known { fingerprint, from: _ }), _) => {
-                let found = self.service.store.tokens().find(fingerprint, StdInstant::now());
+                let found = self.service.node.store.tokens().find(fingerprint, StdInstant::now());
                 let (name, at) = found.ok_or(AccessRefusal::InvalidToken)?;
                 Ok(Author::User { name, at })
             }
@@ -371,7 +372,7 @@ impl Caller {
     /// [`Error::Access`] if not. [`Error::Unauthorized`] when it needs the cluster's secret, which
     /// is all that protects management and backups while authentication is off.
     pub(super) fn check(&self, request: Request<'_>) -> Result<Author, Error> {
-        let store = &self.service.store;
+        let store = &self.service.node.store;
         let rules = store.rules();
         let author = self.author(&rules);
         if let Some(visit) = &self.visit {
@@ -385,7 +386,7 @@ impl Caller {
         match rules.judge(&author, request, &mut attached) {
             Ok(None) => Ok(author),
             Ok(Some(refusal)) => Err(refusal.into()),
-            Err(error) => Err(Error::Internal { node: self.node_id(), reason: error.to_string() }),
+            Err(error) => Err(self.service.node.internal(error)),
         }
     }
 
@@ -402,7 +403,7 @@ impl Caller {
         if self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
             return Ok(());
         }
-        let has_secret = self.service.options.cluster_secret.is_some();
+        let has_secret = self.service.node.secret().is_some();
         if has_secret && matches!(request, Request::Manage | Request::BackUp) {
             return Err(Error::Unauthorized(
                 "this call needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
@@ -424,7 +425,7 @@ impl Caller {
     async fn prove(&self, deadline: Deadline) -> Result<(), Error> {
         let is_proven = |shown: &&Arc<Shown>| shown.is_secret || shown.author.is_some();
         let Some(shown) = self.shown.as_ref().filter(|shown| !is_proven(shown)) else { return Ok(()) };
-        if !self.service.store.rules().is_enabled() {
+        if !self.service.node.store.rules().is_enabled() {
             return Ok(());
         }
         if shown.token.is_some() {
@@ -449,12 +450,12 @@ impl Caller {
         if let Some(at) = service.recall_password(name, password) {
             return Ok(at);
         }
-        let rules = service.store.rules_now();
+        let rules = service.node.store.rules_now();
         match service.verify_password(name, password, deadline).await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
                 service.wait_for(Consistency::Linearizable, deadline).await?;
-                if Arc::ptr_eq(&rules, &service.store.rules_now()) {
+                if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
                     return Err(refusal.into());
                 }
                 service.verify_password(name, password, deadline).await
@@ -475,10 +476,10 @@ impl Caller {
     pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
         loop {
             // Before the caller proves who it is: while authentication is off, nobody has to.
-            let was_on = self.service.store.rules().is_enabled();
+            let was_on = self.service.node.store.rules().is_enabled();
             self.prove(deadline).await?;
             let checked = self.check(request);
-            let is_on = self.service.store.rules().is_enabled();
+            let is_on = self.service.node.store.rules().is_enabled();
             if checked.is_ok() || was_on || !is_on {
                 let author = checked?;
                 // Last, for they say more of the node than a stranger is told.
@@ -540,7 +541,7 @@ impl Caller {
     ) -> Result<Reading<'_>, Error> {
         let deadline = self.deadline();
         // Before they judge, so that no change of them is missed.
-        let rules = Some(self.service.store.rules()).filter(|rules| rules.is_enabled());
+        let rules = Some(self.service.node.store.rules()).filter(|rules| rules.is_enabled());
         let rules = rules.map(|rules| Arc::clone(&rules));
         let calls = kind_of_read(request);
         let mut place = None;
@@ -556,7 +557,7 @@ impl Caller {
             Some(place) => place,
             None => self.enter(calls, &author)?,
         };
-        self.service.refuse_if_corrupt()?;
+        self.service.node.refuse_if_corrupt()?;
         self.service.heat.note(request);
         Ok(Reading { deadline, rules, _place: place })
     }
@@ -568,7 +569,7 @@ impl Caller {
     /// As [`Self::check`].
     pub(super) async fn end_read(&self, request: Request<'_>, reading: &Reading<'_>) -> Result<(), Error> {
         let is_settled = {
-            let rules = self.service.store.rules();
+            let rules = self.service.node.store.rules();
             !rules.is_enabled() || reading.rules.as_ref().is_some_and(|before| Arc::ptr_eq(before, &rules))
         };
         if is_settled { Ok(()) } else { self.ask_until(reading.deadline, request).await.map(drop) }

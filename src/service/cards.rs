@@ -51,8 +51,8 @@ pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>)
 impl Service {
     /// The cards that this node knows of.
     pub(super) fn member_cards(&self) -> MemberCards {
-        stored_cards(&self.store.store()).unwrap_or_else(|error| {
-            self.store.note_damage(&error);
+        stored_cards(&self.node.store.store()).unwrap_or_else(|error| {
+            self.node.store.note_damage(&error);
             MemberCards::new()
         })
     }
@@ -69,16 +69,16 @@ impl Service {
 
     /// The card of this node, which is a member at `addr`; `None` if it was started without one.
     pub(super) fn own_card(&self, addr: &str) -> Option<MemberCard> {
-        let card = self.options.card.clone()?;
+        let card = self.node.config.etcd.as_ref()?.card.clone();
         // A member keeps its address for life, whatever it is started with later.
         let is_there = |url: &String| place_of(url) == addr || url.starts_with("unix");
         let is_right = card.peer_urls.iter().any(is_there);
-        let peer_urls = if is_right { card.peer_urls } else { vec![self.peer_url(addr)] };
+        let peer_urls = if is_right { card.peer_urls } else { vec![self.node.peer_url(addr)] };
         Some(MemberCard { peer_urls, ..card })
     }
 
     fn can_change_cards(&self) -> bool {
-        self.feature_level() >= CARD_LEVEL && self.has_leader()
+        self.node.feature_level() >= CARD_LEVEL && self.has_leader()
     }
 
     /// Says whether the members know this node by its card, and has them know it if not.
@@ -102,7 +102,7 @@ impl Service {
     async fn change_card(&self, change: MemberChange) {
         // It takes no client's place among the writes.
         let proposal = Command::of(Write::Member(change)).encode();
-        if let Err(error) = self.commit_by(&proposal, self.deadline()).await {
+        if let Err(error) = self.commit_by(&proposal, self.node.deadline()).await {
             tracing::debug!(%error, "the card of a member is not changed yet; it is tried again");
         }
     }
@@ -127,7 +127,7 @@ impl Service {
             // Whoever does not run yet does not answer.
             let Ok(known) = self.probe(ANY_NODE, addr).await else { continue };
             let request = ManageRequest::TakeIn { id: known.node_id, addr: addr.to_owned(), votes };
-            match self.manage(request, self.patience()).await {
+            match self.manage(request, self.node.patience()).await {
                 Ok(_) => tracing::info!(node = known.node_id, addr, "a member that was awaited has come"),
                 Err(error) => {
                     let obstacle = error.to_string();
@@ -199,7 +199,7 @@ impl Caller {
     async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
         let outcome = self.service.write(Command::of(Write::Member(change)), self.deadline()).await?;
         if outcome.result != OutcomeResult::Nothing {
-            return Err(self.service.unexpected("a change of a member's card"));
+            return Err(self.service.node.unexpected("a change of a member's card"));
         }
         Ok(())
     }

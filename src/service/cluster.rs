@@ -8,6 +8,7 @@
 //! there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
 use std::time::Duration;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
@@ -16,9 +17,9 @@ use tokio::time::Instant;
 
 use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
-use super::view::{RETRY_AFTER, leader_of};
+use super::view::leader_of;
 use super::writes::wait_to_retry;
-use crate::error::Error;
+use crate::error::{Error, RETRY_AFTER};
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{CallError, Purpose};
 use crate::openraft_network::wire::JSON;
@@ -54,10 +55,10 @@ impl Service {
             message: format!("node {mine} already belongs to a cluster; to add nodes use /add-learner"),
         };
         let _one_at_a_time = self.management.lock().await;
-        if self.is_initialized().await? || self.data.belonging().is_some_and(|it| it.adopted) {
+        if self.is_initialized().await? || self.node.data.belonging().is_some_and(|it| it.adopted) {
             return Err(already());
         }
-        if let Some(cluster) = self.suffrage.claimed_by() {
+        if let Some(cluster) = self.node.suffrage.claimed_by() {
             return Err(Error::Conflict {
                 code: "already_initialized",
                 message: format!(
@@ -67,7 +68,7 @@ impl Service {
         }
         // An earlier attempt may have ended between the steps below: it is taken up again.
         let founding = &self.founding;
-        let begun = self.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
+        let begun = self.node.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
         let members = self.check_first_members(members, begun).await?;
         let cluster_id = if let Some(cluster_id) = begun {
             cluster_id
@@ -80,7 +81,7 @@ impl Service {
         // node, and the other ends there.
         for (id, member) in &members {
             if *id == mine {
-                self.data.found(cluster_id).map_err(|error| {
+                self.node.data.found(cluster_id).map_err(|error| {
                     let is_founded = matches!(error, DataDirError::OtherCluster { .. });
                     let internal = || Error::Internal { node: mine, reason: error.to_string() };
                     if is_founded { already() } else { internal() }
@@ -90,7 +91,7 @@ impl Service {
                 self.invite(&known, &member.addr, cluster_id, None).await?;
             }
         }
-        match self.raft.initialize(members).await {
+        match self.node.raft.initialize(members).await {
             Ok(()) => {}
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Err(already()),
             Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
@@ -104,23 +105,14 @@ impl Service {
         // So that the next call finds a leader, and a majority knows who the members are: the
         // others, which were only invited, could do nothing if this node lost its folder now.
         // Without a majority the cluster is initialized all the same.
-        let (mut view, mut applied) = (self.view.clone(), self.store.watch_applied());
+        let (mut view, mut applied) = (self.view.clone(), self.node.store.watch_applied());
         let settled = async {
             let _ = view.wait_for(|view| view.leader.is_some()).await;
             // The leader's first entry, which comes after the one that names the members.
             let _ = applied.wait_for(|applied| *applied > 0).await;
         };
-        let _ = tokio::time::timeout(self.options.request_timeout, settled).await;
+        let _ = tokio::time::timeout(self.node.patience(), settled).await;
         Ok(())
-    }
-
-    /// True if this node's Raft log or state holds anything, as that of each member does.
-    ///
-    /// # Errors
-    /// When Raft has stopped.
-    pub async fn is_initialized(&self) -> Result<bool, Error> {
-        let initialized = self.raft.is_initialized().await;
-        initialized.map_err(|fatal| Error::Internal { node: self.node_id(), reason: fatal.to_string() })
     }
 
     /// The members of the cluster to be founded, which may have been `begun` before.
@@ -131,7 +123,7 @@ impl Service {
     ) -> Result<BTreeMap<NodeId, Member>, Error> {
         let mine = self.node_id();
         if members.is_empty() {
-            let addr = self.options.advertise_addr.clone();
+            let addr = self.node.addrs.advertise.clone();
             return Ok(BTreeMap::from([(mine, Member { addr })]));
         }
         let mut checked = BTreeMap::new();
@@ -286,10 +278,7 @@ impl Service {
                     Ok(response) => return Ok(response),
                     Err(error) => error,
                 },
-                None => Error::Unavailable {
-                    reason: format!("node {} knows no leader", self.node_id()),
-                    retry_after: RETRY_AFTER,
-                },
+                None => Error::unavailable(format!("node {} knows no leader", self.node_id())),
             };
             if may_be_done && says_done(&request, &error) {
                 return Ok(ManageResponse::Done);
@@ -307,7 +296,7 @@ impl Service {
             if is_over && has_no_leader {
                 let reason = "no leader has a majority, which has to agree to this; a majority of the voters must \
                               be running and reachable";
-                return Err(Error::Unavailable { reason: reason.to_owned(), retry_after: RETRY_AFTER });
+                return Err(Error::unavailable(reason));
             }
             let pause = if has_no_leader { RETRY_AFTER } else { POLL };
             if is_over || wait_to_retry(&mut view, pause, deadline).await.is_none() {
@@ -318,7 +307,7 @@ impl Service {
 
     /// How long the leader may take for a change of the members.
     fn longest_change(&self) -> Duration {
-        self.options.catch_up_timeout.max(CHANGE_TIMEOUT)
+        self.node.config.learner_catch_up_timeout.max(CHANGE_TIMEOUT)
     }
 
     /// Has another node carry a management call out: the leader, but for what any node does.
@@ -328,16 +317,16 @@ impl Service {
         target: NodeId,
         addr: &str,
     ) -> Result<ManageResponse, Error> {
-        let body = serde_json::to_vec(request)
-            .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
+        let body = serde_json::to_vec(request).map_err(|error| self.node.internal(error))?;
         let patience = self.longest_change() + FORWARD_MARGIN;
         let answer = self
+            .node
             .transport
             .call_as(Purpose::Forward, target, addr, "/manage", JSON, body.into(), patience)
             .await
             .map_err(|error| match error {
                 CallError::Unreachable { .. } | CallError::Refused { .. } => {
-                    Error::Unavailable { reason: error.to_string(), retry_after: RETRY_AFTER }
+                    Error::unavailable(error.to_string())
                 }
                 CallError::Broken { .. } | CallError::Timeout { .. } => {
                     Error::Unknown { reason: error.to_string() }
@@ -352,7 +341,7 @@ impl Service {
 
     /// Carries out a management call that a peer forwarded. Never forwards again.
     pub async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
-        match self.manage_here(request, self.patience()).await {
+        match self.manage_here(request, self.node.patience()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node_id(), error)),
         }
@@ -423,13 +412,13 @@ impl Service {
 
     /// The leader's last log index and how far node `id` matches it.
     pub(super) fn progress_of(&self, id: NodeId) -> (Option<u64>, Option<u64>) {
-        let metrics = self.metrics();
+        let metrics = self.node.metrics();
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
         (metrics.last_log_index, matched.map(|log_id| log_id.index))
     }
 
     fn replication(&self) -> ManageResponse {
-        let metrics = self.metrics();
+        let metrics = self.node.metrics();
         let matched = metrics.replication.unwrap_or_default();
         ManageResponse::Replication {
             last_log_index: metrics.last_log_index,
@@ -575,7 +564,7 @@ impl Service {
 
     async fn change(&self, change: Change, what: &str, patience: Duration) -> Result<(), Error> {
         let changing = || {
-            let (raft, change) = (self.raft.clone(), change.clone());
+            let (raft, change) = (self.node.raft.clone(), change.clone());
             async move { raft.change_membership(change, false).await }
         };
         self.committed(changing, what, patience).await
@@ -600,7 +589,7 @@ impl Service {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         let settled_by = Instant::now() + patience;
         loop {
-            let going_on = self.runtime.spawn(change());
+            let going_on = self.node.runtime.spawn(change());
             let Ok(ended) = tokio::time::timeout_at(deadline, going_on).await else {
                 return Err(Error::StillRunning(format!(
                     "{what} did not commit within {CHANGE_TIMEOUT:?}; it goes on and may still do so, see GET /v1/members"

@@ -98,7 +98,7 @@ impl Notes {
 impl Service {
     /// Takes a note of this node's state, and answers the revision to compact to, if there is one.
     fn take_note(&self, notes: &mut Notes) -> Option<i64> {
-        let store = self.store.store();
+        let store = self.node.store.store();
         let (revision, compacted) = (store.revision(), store.compacted_revision());
         // After the look, so that nothing counts as older than it is.
         notes.take(revision, compacted, Instant::now())
@@ -107,17 +107,17 @@ impl Service {
     /// Compacts to `revision` if a majority confirms that this node leads.
     async fn compact_as_leader(&self, revision: i64) -> Result<(), ForwardError> {
         // It would be refused each time, and take its place in the log.
-        if let Some(alarm) = self.store.store().alarm_of(AlarmKind::Corrupt) {
+        if let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt) {
             let reason = format!("nothing is compacted: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }
         self.read_index.get_as_leader().await?;
         // It needs a right once callers are asked who they are. Members of an older release know no
         // author, and no users.
-        let has_authors = self.feature_level() >= NAMED_LEVEL;
+        let has_authors = self.node.feature_level() >= NAMED_LEVEL;
         let author = if has_authors { Author::Operator } else { Author::Anyone };
         let command = Command::of(Write::Compact { revision }).by(author);
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         let outcome = self.propose(command.encode(), deadline).await?;
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             // A client may have been faster.

@@ -97,8 +97,8 @@ impl Service {
         let members = self.known_members().into_iter().map(|member| {
             let card = member.card.unwrap_or_else(|| MemberCard {
                 name: format!("node-{}", member.id),
-                peer_urls: vec![self.peer_url(&member.addr)],
-                client_urls: member.client_addr.iter().map(|addr| self.client_url(addr)).collect(),
+                peer_urls: vec![self.node.peer_url(&member.addr)],
+                client_urls: member.client_addr.iter().map(|addr| self.node.client_url(addr)).collect(),
                 will_vote: None,
             });
             let MemberCard { name, peer_urls, client_urls, will_vote: _ } = card;
@@ -122,8 +122,8 @@ impl EtcdExport {
         let abandoned = Arc::new(AtomicBool::new(false));
         let _abandon = Abandon(Arc::clone(&abandoned));
         let members = service.etcd_members();
-        let store = service.store.clone();
-        let making = service.runtime.spawn_blocking(move || {
+        let store = service.node.store.clone();
+        let making = service.node.runtime.spawn_blocking(move || {
             let dir = store.snapshots_dir();
             let file =
                 |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.next_snapshot_name()));

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_secs(5);
 pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
         let Some(service) = service.upgrade() else { return };
-        if service.feature_level() >= service.options.feature_level {
+        if service.node.feature_level() >= service.node.config.feature_level {
             return;
         }
         service.raise_feature_level().await;
@@ -34,11 +34,6 @@ pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>)
 }
 
 impl Service {
-    /// The feature level that all members have agreed on.
-    pub fn feature_level(&self) -> u8 {
-        self.store.store().feature_level()
-    }
-
     /// Asks all members what they understand, and raises the level to what all do.
     async fn raise_feature_level(&self) {
         // Meanwhile nobody joins who would not be asked: here by the lock, through another
@@ -53,13 +48,13 @@ impl Service {
         let others = members.into_iter().filter(|id| *id != self.node_id());
         let asked = others.map(|id| async move { self.probe_member(id).await.map(|it| it.feature_level) });
         let Ok(levels) = join_all(asked).await.into_iter().collect::<Result<Vec<_>, _>>() else { return };
-        let level = levels.into_iter().fold(self.options.feature_level, u8::min);
-        if level <= self.feature_level() {
+        let level = levels.into_iter().fold(self.node.config.feature_level, u8::min);
+        if level <= self.node.feature_level() {
             return;
         }
         // It takes no client's place among the writes.
         let raising = Command::of(Write::FeatureLevel { term, level }).encode();
-        match self.commit_by(&raising, self.deadline()).await {
+        match self.commit_by(&raising, self.node.deadline()).await {
             Ok(_) => tracing::info!(level, "all members run a release that understands this feature level"),
             Err(error) => tracing::debug!(%error, "the feature level is not raised yet"),
         }

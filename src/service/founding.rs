@@ -41,7 +41,7 @@ impl Service {
         // Whoever is there: one with another id can say more than that it has another one.
         let asked =
             others.map(|(id, other)| async move { (*id, other, self.probe(ANY_NODE, &other.addr).await) });
-        let (mut runs, mut obstacles) = (BTreeSet::from([self.suffrage.run().to_owned()]), Vec::new());
+        let (mut runs, mut obstacles) = (BTreeSet::from([self.node.suffrage.run().to_owned()]), Vec::new());
         let mut begun: BTreeSet<_> = self.cluster_id().into_iter().collect();
         for (id, Founder { name, addr }, answer) in join_all(asked).await {
             match answer {
@@ -82,13 +82,13 @@ impl Service {
 
     /// Refuses if this node itself belongs to a cluster, or should, or is none of the members.
     async fn check_own_freedom(&self, plan: &Plan) -> Result<(), String> {
-        if let Some(cluster) = self.suffrage.claimed_by() {
+        if let Some(cluster) = self.node.suffrage.claimed_by() {
             return Err(format!(
                 "this node is a member of cluster {cluster} and has lost its data folder; a leader lets it in again once a majority of the other members runs"
             ));
         }
         let is_initialized = self.is_initialized().await.map_err(|error| error.to_string())?;
-        match self.data.belonging().filter(|it| is_initialized || it.adopted) {
+        match self.node.data.belonging().filter(|it| is_initialized || it.adopted) {
             Some(it) => Err(format!(
                 "this node belongs to cluster {}, and no leader has told it of the members yet; start the others",
                 it.cluster_id

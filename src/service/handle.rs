@@ -1,8 +1,7 @@
 //! The cheap clone that the fronts hold, and the parts behind it.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use openraft::ServerState;
@@ -15,110 +14,42 @@ use super::client_addrs::ClientAddrs;
 use super::counters::RequestCounters;
 use super::heat::Heat;
 use super::load::Load;
+use super::local::LocalNode;
 use super::moments::Moments;
 use super::passwords::Passwords;
 use super::read_index::ReadIndex;
 use super::readiness::Readiness;
 use super::renewals::Renewals;
 use super::retention::Retention;
-use super::scans::Scans;
 use super::signed_tokens::SignedTokens;
-use super::soundness::Soundness;
 use super::surveys::Surveys;
 use super::view::View;
 use super::write_places::WritePlaces;
 use super::write_queue::WriteQueue;
-use crate::command::{Idempotency, MemberCard};
-use crate::config::{ArchiveConfig, KeptHistory, Limits, Plan};
-use crate::deadline::Deadline;
+use crate::NodeId;
+use crate::command::{Alarm, Idempotency};
+use crate::config::Limits;
 use crate::error::Error;
 use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
-use crate::openraft_network::snapshot_sender::Pace;
-use crate::openraft_network::{Suffrage, Transport};
-use crate::store::data_dir::{ClusterId, DataDir};
-use crate::store::{Allowance, RocksLogStore, Space, StateMachineStore};
-use crate::tasks::Handle;
+use crate::store::Allowance;
+use crate::store::data_dir::ClusterId;
 use crate::visits::Visits;
 use crate::watch::WatchHub;
-use crate::{NodeId, Raft};
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;
 
-/// The settings of a service.
-#[derive(Debug, Clone)]
-pub struct ServiceOptions {
-    /// Sizes that requests must keep.
-    pub limits: Limits,
-    /// How long a read or write may take.
-    pub request_timeout: Duration,
-    /// Time between two heartbeats of the leader.
-    pub heartbeat_interval: Duration,
-    /// How long adding a learner waits for it to catch up.
-    pub catch_up_timeout: Duration,
-    /// How many calls may be carried out at once, and how many writes may wait.
-    pub max_waiting_writes: usize,
-    /// How much of the log there may be.
-    pub retention: Retention,
-    /// How fast this node sends its state to others.
-    pub snapshot_pace: Pace,
-    /// The history that stays when the cluster compacts by itself; `None` if it does not.
-    pub kept_history: Option<KeptHistory>,
-    /// Time between two comparisons of the data with the others'; `None` if the node neither compares nor
-    /// rebuilds it.
-    pub compare_interval: Option<Duration>,
-    /// Time between two readings of all the state's files; `None` if nobody does that.
-    pub scrub_interval: Option<Duration>,
-    /// The bytes that the state may take before the node says that there is no room; zero is no bound.
-    pub quota_bytes: u64,
-    /// The archive of all that the cluster does, if there is one.
-    pub archive: Option<ArchiveConfig>,
-    /// How long the outcome of a write with an idempotency token is remembered.
-    pub idempotency_ttl: Duration,
-    /// The secret that management calls must carry, if any.
-    pub cluster_secret: Option<String>,
-    /// The address at which peers reach this node.
-    pub advertise_addr: String,
-    /// The address at which clients reach this node.
-    pub http_addr: SocketAddr,
-    /// The address at which clients of etcd reach this node over gRPC, if it serves them.
-    pub grpc_addr: Option<String>,
-    /// The card by which members are told of this one; `None` if they are told its number and addresses.
-    pub card: Option<MemberCard>,
-    /// The cluster that this node is to form with others, if it was started for one.
-    pub plan: Option<Plan>,
-    /// How often idle watchers are told that nothing has changed, if not as usual.
-    pub progress_interval: Option<Duration>,
-    /// The highest feature level that this node understands.
-    pub feature_level: u8,
-    /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
-    pub signed_tokens: Option<SignedTokens>,
-    /// Users' limits and the access log, if there are any.
-    pub visits: Option<Visits>,
-    /// How long the token of a login is valid that nobody uses.
-    pub auth_token_ttl: Duration,
-    /// The cost of a password's hash, in bcrypt's steps.
-    pub bcrypt_cost: u32,
-    /// Whether clients reach this node, and so the others, by TLS.
-    pub clients_speak_tls: bool,
-    /// Whether peers do.
-    pub peers_speak_tls: bool,
-}
-
 /// The node's service.
 pub struct Service {
-    pub(super) raft: Raft,
-    pub(super) log: RocksLogStore,
-    pub(super) store: StateMachineStore,
-    pub(super) data: Arc<DataDir>,
-    pub(super) space: Arc<Space>,
+    pub(super) node: Arc<LocalNode>,
+    /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
+    pub(super) signed_tokens: Option<SignedTokens>,
+    /// Users' limits and the access log, if there are any.
+    pub(super) visits: Option<Visits>,
+    pub(super) retention: Retention,
     pub(super) allowance: Arc<Allowance>,
-    pub(super) suffrage: Suffrage,
-    pub(super) transport: Transport,
-    pub(super) runtime: Handle,
     pub(super) inflight: Arc<InflightBytes>,
-    pub(super) options: ServiceOptions,
     pub(super) view: watch::Receiver<View>,
     /// The way of writes into the log while this node leads.
     pub(super) proposer: WriteQueue,
@@ -136,7 +67,6 @@ pub struct Service {
     pub(super) waiting_writes: WritePlaces,
     /// Writes that other nodes have handed to this one, apart so that neither takes the places of the other.
     pub(super) forwarded_writes: WritePlaces,
-    pub(super) scans: Scans,
     pub(super) passwords: Passwords,
     /// The token of whoever operates this node's machine.
     pub(super) operator_token: OnceLock<String>,
@@ -151,7 +81,6 @@ pub struct Service {
     pub(super) members: tokio::sync::Mutex<()>,
     pub(super) client_addrs: ClientAddrs,
     pub(super) candidacy: Candidacy,
-    pub(super) soundness: Soundness,
     /// When it was last logged that another node has another secret.
     pub(super) warned_of_secret: Mutex<Option<Instant>>,
     pub(super) counters: Arc<RequestCounters>,
@@ -175,7 +104,7 @@ pub(super) type CertificateDays = Box<dyn Fn() -> i64 + Send + Sync>;
 impl Service {
     /// This node's id.
     pub fn node_id(&self) -> NodeId {
-        self.data.node_id()
+        self.node.id()
     }
 
     /// Lets whoever has `token` do everything on this node; the first call counts.
@@ -186,7 +115,7 @@ impl Service {
 
     /// Begins the visits of clients' requests, where users have limits or an access log is kept.
     pub fn visits(&self) -> Option<&Visits> {
-        self.options.visits.as_ref()
+        self.visits.as_ref()
     }
 
     /// Shows what `figures` adds among this node's metrics; the first call counts.
@@ -202,27 +131,12 @@ impl Service {
         let _ = self.certificate_days.set(Box::new(days));
     }
 
-    /// The URL at which members reach one of them.
-    pub fn peer_url(&self, addr: &str) -> String {
-        url(self.options.peers_speak_tls, addr)
-    }
-
-    /// The URL at which clients reach a member that is configured as this one is.
-    pub(super) fn client_url(&self, addr: &str) -> String {
-        url(self.options.clients_speak_tls, addr)
-    }
-
     /// Ends all watches, and tells their clients that this node stops.
     ///
     /// # Cancel safety
     /// They are ended by the first poll; only the waiting for the last ones is lost.
     pub async fn end_watches(&self) {
         self.watch.stop().await;
-    }
-
-    /// Sizes that requests must keep.
-    pub fn limits(&self) -> &Limits {
-        &self.options.limits
     }
 
     /// Makes a client's token part of a command.
@@ -238,7 +152,7 @@ impl Service {
                 token.len()
             )));
         }
-        let ttl = u64::try_from(self.options.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl = u64::try_from(self.node.config.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
         Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
     }
 
@@ -251,19 +165,44 @@ impl Service {
         self.view.borrow().state == ServerState::Leader
     }
 
-    /// How long a request may take, unless its caller waits less.
-    pub(super) fn patience(&self) -> Duration {
-        self.options.request_timeout
+    /// The cluster that this node belongs to, 16 hexadecimal digits.
+    pub fn cluster_id(&self) -> Option<String> {
+        self.node.cluster_id()
     }
 
-    /// When such a request must be answered if it begins now.
-    pub(super) fn deadline(&self) -> Deadline {
-        Deadline::after(self.patience())
+    /// The revision of this node's data.
+    pub fn revision(&self) -> i64 {
+        self.node.revision()
     }
-}
 
-/// The URL of a member, with TLS or without.
-pub(super) fn url(speaks_tls: bool, addr: &str) -> String {
-    let scheme = if speaks_tls { "https" } else { "http" };
-    format!("{scheme}://{addr}")
+    /// Sizes that requests must keep.
+    pub fn limits(&self) -> &Limits {
+        self.node.limits()
+    }
+
+    /// The raised alarms that this node knows of.
+    pub fn known_alarms(&self) -> Vec<Alarm> {
+        self.node.known_alarms()
+    }
+
+    /// Whether this node can read its data at all.
+    ///
+    /// # Errors
+    /// Its trouble with its storage.
+    pub fn can_read(&self) -> Result<(), Error> {
+        self.node.can_read()
+    }
+
+    /// True if this node is a member of a cluster, as of the last log entry that it has applied.
+    pub fn is_member(&self) -> bool {
+        self.node.is_member()
+    }
+
+    /// True if this node's Raft log or state holds anything, as that of each member does.
+    ///
+    /// # Errors
+    /// When Raft has stopped.
+    pub async fn is_initialized(&self) -> Result<bool, Error> {
+        self.node.is_initialized().await
+    }
 }

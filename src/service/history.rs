@@ -39,6 +39,7 @@ impl Caller {
         let reading = self.begin_read(request, consistency).await?;
         let read = self
             .service
+            .node
             .scan(self.holder(), reading.deadline, move |store, meter| store.versions(&query, meter));
         let versions = read.await?;
         self.end_read(request, &reading).await?;

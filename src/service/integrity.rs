@@ -19,6 +19,7 @@ mod scrub;
 mod supply;
 mod withdrawal;
 
+use std::future::Future;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub use self::others::{Call, Waiting};
 pub use self::withdrawal::start_again_over;
 use super::handle::Service;
 use super::moments::unix_ms;
-use super::view::{RETRY_AFTER, View};
+use super::view::View;
 use crate::access::Request;
 use crate::error::Error;
 use crate::store::Level;
@@ -48,20 +49,21 @@ const COPY_RETRY: Duration = Duration::from_secs(60);
 /// Begins what the options ask for.
 pub(super) fn start(owner: &Arc<Service>) {
     let service = Arc::downgrade(owner);
-    owner.runtime.spawn(give_up_copy(service.clone(), owner.view.clone()));
-    if let Some(interval) = owner.options.compare_interval {
-        owner.runtime.spawn(run(service.clone(), interval, owner.view.clone()));
-        owner.runtime.spawn(roster::keep(service.clone(), owner.view.clone()));
+    owner.node.runtime.spawn(give_up_copy(service.clone(), owner.view.clone()));
+    if let Some(interval) = owner.node.config.compare_interval {
+        owner.node.runtime.spawn(run(service.clone(), interval, owner.view.clone()));
+        owner.node.runtime.spawn(roster::keep(service.clone(), owner.view.clone()));
     }
-    if let Some(interval) = owner.options.scrub_interval {
-        owner.runtime.spawn(scrub::run(service.clone(), interval));
+    if let Some(interval) = owner.node.config.scrub_interval {
+        owner.node.runtime.spawn(scrub::run(service.clone(), interval));
     }
 }
 
 /// Looks each `interval`, and when damage is met. Ends when Raft does, or when there is no `service` any
 /// more.
 async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiver<View>) {
-    let begun = service.upgrade().map(|node| (node.store.watch_damage(), node.soundness.is_damaged()));
+    let begun =
+        service.upgrade().map(|node| (node.node.store.watch_damage(), node.node.soundness.is_damaged()));
     let Some((mut damage, is_damaged)) = begun else { return };
     let mut pause = if is_damaged { SECOND_LOOK.min(interval) } else { interval };
     loop {
@@ -72,7 +74,7 @@ async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiv
         }
         let is_certain = damage.borrow_and_update().times > 1;
         let Some(node) = service.upgrade() else { return };
-        if is_certain || node.soundness.is_damaged() {
+        if is_certain || node.node.soundness.is_damaged() {
             node.withdraw_over_known_damage().await;
             // It may lead again at any time.
             pause = SECOND_LOOK.min(interval);
@@ -100,8 +102,8 @@ async fn give_up_copy(service: Weak<Service>, mut view: watch::Receiver<View>) {
 impl Service {
     /// Withdraws for damage that is certain, or tries again what was in the way then.
     async fn withdraw_over_known_damage(&self) {
-        let met = || self.store.damage().map(|error| error.to_string());
-        if let Some(damage) = self.soundness.damage().or_else(met) {
+        let met = || self.node.store.damage().map(|error| error.to_string());
+        if let Some(damage) = self.node.soundness.damage().or_else(met) {
             self.withdraw(&damage).await;
         }
     }
@@ -115,10 +117,10 @@ impl Service {
             return;
         }
         if first == Verdict::Same {
-            self.soundness.note_difference(None, false);
-            if self.store.is_copy()
+            self.node.soundness.note_difference(None, false);
+            if self.node.store.is_copy()
                 && found.confirms(me)
-                && let Err(error) = self.store.confirm_copy()
+                && let Err(error) = self.node.store.confirm_copy()
             {
                 tracing::warn!(%error, "that this node's data is confirmed can't be noted");
             }
@@ -160,14 +162,14 @@ impl Service {
             ),
         };
         tracing::error!("{difference}");
-        self.soundness.note_difference(Some(difference), is_undecided);
+        self.node.soundness.note_difference(Some(difference), is_undecided);
     }
 
     /// Removes the damaged data beside this node's own, if it is old or its room is wanted. Answers when to
     /// look again; `None` if there is none.
     async fn give_up_copy(&self) -> Option<Duration> {
-        let stays = if self.space.level() == Level::Ample { COPY_STAYS } else { Duration::ZERO };
-        let data = Arc::clone(&self.data);
+        let stays = if self.node.space.level() == Level::Ample { COPY_STAYS } else { Duration::ZERO };
+        let data = Arc::clone(&self.node.data);
         match tasks::spawn_blocking(move || remove_old_copy(&data, unix_ms(), stays)).await {
             Ok(Ok(is_there)) => is_there.then_some(COPY_LOOK),
             Ok(Err(error)) => {
@@ -184,22 +186,22 @@ impl Service {
     /// # Errors
     /// [`Error::Unavailable`] then: other nodes serve it.
     pub(super) fn refuse_if_damaged(&self, request: Request<'_>) -> Result<(), Error> {
-        if !self.soundness.has_withdrawn() || !rests_on_data(request) {
+        if !self.node.soundness.has_withdrawn() || !rests_on_data(request) {
             return Ok(());
         }
-        let reason = self.soundness.trouble().unwrap_or_default();
-        Err(Error::Unavailable { reason, retry_after: RETRY_AFTER })
+        let reason = self.node.soundness.trouble().unwrap_or_default();
+        Err(Error::unavailable(reason))
     }
 
     /// How this node's data is damaged, or differs from that of others, as far as it knows.
     pub fn damage(&self) -> Option<String> {
-        let soundness = &self.soundness;
+        let soundness = &self.node.soundness;
         soundness.trouble().or_else(|| soundness.difference())
     }
 
     /// Waits until the node is to be started again, as only its next start can rebuild its data folder.
     pub fn rebuilds(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut rebuilds = self.soundness.rebuilds.subscribe();
+        let mut rebuilds = self.node.soundness.rebuilds.subscribe();
         async move {
             // It ends only with the node, which is stopped by others then.
             if rebuilds.wait_for(|rebuilds| *rebuilds).await.is_err() {
@@ -211,9 +213,9 @@ impl Service {
     /// Whether the node is to start again by itself once a part of it has failed, as damage may have ended
     /// it.
     pub fn starts_again_after_failure(&self) -> bool {
-        let met = self.store.damage().or_else(|| self.log.damage());
-        let Some(damage) = met.filter(|_| self.options.compare_interval.is_some()) else { return false };
-        match start_again_over(&self.data, &damage) {
+        let met = self.node.store.damage().or_else(|| self.node.log.damage());
+        let Some(damage) = met.filter(|_| self.node.config.compare_interval.is_some()) else { return false };
+        match start_again_over(&self.node.data, &damage) {
             Ok(purpose) => {
                 tracing::warn!("this node's data is damaged ({damage}); it starts again {purpose}");
                 true
@@ -292,7 +294,7 @@ mod tests {
         let (caller, service) = (node.anyone(), &node.replica.service);
         node.run(caller.write(Command::put("k", "v"))).unwrap();
         let until = Instant::now() + Duration::from_secs(60);
-        while !*service.soundness.rebuilds.borrow() {
+        while !*service.node.soundness.rebuilds.borrow() {
             assert!(Instant::now() < until, "it does nothing: {:?}", service.damage());
             node.replica.store.note_damage(&damage());
             std::thread::sleep(Duration::from_millis(10));
@@ -306,7 +308,7 @@ mod tests {
         // As if there were others, which nobody looks for.
         let node = Node::start_alone(NOWHERE, |config| config.compare_interval = None);
         let (caller, service) = (node.anyone(), &node.replica.service);
-        service.soundness.note_damage(&damage().to_string());
+        service.node.soundness.note_damage(&damage().to_string());
         let mut watches = caller.watches();
         let created = node.run(watches.create(WatchRequest::of(KeyRange::all())));
         let created = created.map(drop).map_err(|error| match error {

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
 use super::handle::Service;
-use super::view::RETRY_AFTER;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, Purpose};
 use crate::openraft_network::wire::JSON;
@@ -159,7 +158,7 @@ impl Service {
     /// When the greeting does not prove the secret, the node can't take part, or Raft has
     /// stopped.
     pub async fn introduce(&self, greeting: Greeting) -> Result<Introduction, Error> {
-        let secret = self.options.cluster_secret.as_deref();
+        let secret = self.node.secret();
         match secret {
             Some(secret) if !is_proven(greeting.proven_by(secret), greeting.proof.as_deref()) => {
                 self.warn_of_secret(
@@ -179,7 +178,7 @@ impl Service {
             let cluster_id = cluster_id
                 .parse()
                 .map_err(|error| Error::Invalid(format!("{cluster_id:?} is no id of a cluster: {error}")))?;
-            self.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
+            self.node.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
                     JoinError::Restarted => "wrong_node",
                     JoinError::Folder(_) => "wrong_cluster",
@@ -188,22 +187,28 @@ impl Service {
             })?;
         }
         let initialized = self.is_initialized().await?;
-        let belonging = self.data.belonging();
+        let belonging = self.node.data.belonging();
         let mut introduction = Introduction {
             node_id: self.node_id(),
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
             initialized,
-            feature_level: self.options.feature_level,
-            run: self.suffrage.run().to_owned(),
+            feature_level: self.node.config.feature_level,
+            run: self.node.suffrage.run().to_owned(),
             seeks_vote: self.candidacy.seeks(),
             holding: self.holding(),
-            abstains: belonging.is_none() || self.suffrage.may_vote().is_err(),
+            abstains: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
             roster: belonging
-                .filter(|_| secret.is_some() || !self.store.rules().is_enabled())
+                .filter(|_| secret.is_some() || !self.node.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.view().membership)),
-            plan: self.options.plan.as_ref().map(|plan| plan.key.clone()),
-            is_missed: self.suffrage.claimed_by().is_some(),
+            plan: self
+                .node
+                .config
+                .etcd
+                .as_ref()
+                .and_then(|etcd| etcd.plan.as_ref())
+                .map(|plan| plan.key.clone()),
+            is_missed: self.node.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
             proof: None,
@@ -215,13 +220,13 @@ impl Service {
     /// The part of the cluster's data that this node has, if others may rely on it.
     fn holding(&self) -> Option<Holding> {
         // No copy may go while copies differ and nobody knows which is right.
-        if !self.is_sound() || self.soundness.is_undecided() {
+        if !self.node.is_sound() || self.node.soundness.is_undecided() {
             return None;
         }
         let index = |log_id: Option<LogId>| log_id.map_or(0, |it| it.index);
         Some(Holding {
-            log_end: index(self.log.end()),
-            applied: self.store.applied_index().load(Ordering::Acquire),
+            log_end: index(self.node.log.end()),
+            applied: self.node.store.applied_index().load(Ordering::Acquire),
             members: index(*self.view().membership.log_id()),
             leader: self.readiness.leader(),
         })
@@ -242,8 +247,8 @@ impl Service {
         addr: &str,
         invitation: Option<Invitation>,
     ) -> Result<Introduction, CallError> {
-        let secret = self.options.cluster_secret.as_deref();
-        greet(&self.transport, &self.data, secret, id, addr, invitation).await
+        let secret = self.node.secret();
+        greet(&self.node.transport, &self.node.data, secret, id, addr, invitation).await
     }
 
     /// Asks the node at `addr` who it is; refused there unless it is node `id`.
@@ -348,10 +353,7 @@ pub(super) async fn greet(
 }
 
 fn not_started(addr: &str, reason: &str) -> Error {
-    Error::Unavailable {
-        reason: format!("no node answers at {addr} ({reason}); start the node first"),
-        retry_after: RETRY_AFTER,
-    }
+    Error::unavailable(format!("no node answers at {addr} ({reason}); start the node first"))
 }
 
 /// The answer to who wants a node to join that does not introduce itself.

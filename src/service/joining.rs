@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
-use super::view::{RETRY_AFTER, View};
+use super::view::View;
 use crate::NodeId;
 use crate::error::Error;
 use crate::openraft_network::Transport;
@@ -82,22 +82,20 @@ impl Service {
         // After the introduction, so that an earlier run of the node can't have had a part in it.
         self.read_index.get_as_leader().await.map_err(|error| match error {
             ForwardError::NotLeader { .. } | ForwardError::NotMember => not_leader(),
-            ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => {
-                Error::Unavailable { reason, retry_after: RETRY_AFTER }
-            }
+            ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => Error::unavailable(reason),
         })?;
-        let vote = self.raft.metrics().borrow_watched().vote;
+        let vote = self.node.raft.metrics().borrow_watched().vote;
         let leads = vote.is_committed() && vote.leader_id().node_id == self.node_id();
         // The log as it is after that: all that the node once confirmed to this leader is in it.
-        let (true, Some(last), Some(belonging)) = (leads, self.log.end(), self.data.belonging()) else {
+        let (true, Some(last), Some(belonging)) = (leads, self.node.log.end(), self.node.data.belonging())
+        else {
             return Err(not_leader());
         };
         // Openraft believes that a member still has what it confirmed, and would send it the
         // same entries again and again. Before the node answers anything of the kind.
-        let reverting = self.raft.trigger().allow_next_revert(&known.node_id, true).await;
+        let reverting = self.node.raft.trigger().allow_next_revert(&known.node_id, true).await;
         // One that is no member yet has confirmed nothing.
-        let _ =
-            reverting.map_err(|fatal| Error::Internal { node: self.node_id(), reason: fatal.to_string() })?;
+        let _ = reverting.map_err(|fatal| self.node.internal(fatal))?;
         let log_end = LogPosition { term: vote.leader_id().term, index: last.index };
         self.invite(known, addr, belonging.cluster_id, Some(log_end)).await
     }

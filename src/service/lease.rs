@@ -96,7 +96,7 @@ impl Caller {
     async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGranted, Error> {
         let outcome = self.write(Command::of(Write::LeaseGrant { id, ttl })).await?;
         let OutcomeResult::LeaseGranted { id, ttl } = outcome.result else {
-            return Err(self.service.unexpected("the grant of a lease"));
+            return Err(self.service.node.unexpected("the grant of a lease"));
         };
         Ok(LeaseGranted { revision: outcome.revision, id, ttl })
     }
@@ -114,7 +114,7 @@ impl Caller {
             match self.write(Command::of(Write::LeaseRevoke { id })).await {
                 Ok(outcome) => {
                     let OutcomeResult::LeaseRevoked { more } = outcome.result else {
-                        return Err(self.service.unexpected("the end of a lease"));
+                        return Err(self.service.node.unexpected("the end of a lease"));
                     };
                     if !more {
                         return Ok(outcome.revision);
@@ -129,7 +129,7 @@ impl Caller {
                 Err(error) => return Err(error),
             }
             // The leader goes on with it, no faster than others' writes allow.
-            let store = &self.service.store;
+            let store = &self.service.node.store;
             let mut applied = store.watch_applied();
             let gone = applied.wait_for(|_| store.leases().get(id).is_none());
             let _ = tokio::time::timeout(ASK_AGAIN, gone).await;
@@ -173,7 +173,7 @@ impl Caller {
         let request = if keys { Request::LeaseKeys(id) } else { Request::Look };
         self.look(request, Consistency::Linearizable, deadline).await?;
         let service = &self.service;
-        let known = service.store.leases().remaining(id, StdInstant::now());
+        let known = service.node.store.leases().remaining(id, StdInstant::now());
         let revision = service.revision();
         let Some((lease, ttl)) = known else {
             let (keys, counted) = Default::default();
@@ -200,7 +200,7 @@ impl Caller {
     /// When no leader confirms in time.
     pub async fn leases(&self) -> Result<(i64, Vec<i64>), Error> {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
-        let ids = self.service.store.leases().ids();
+        let ids = self.service.node.store.leases().ids();
         Ok((self.service.revision(), ids))
     }
 }
@@ -246,7 +246,7 @@ impl Renew for RenewByConsensus {
         };
         let asked = ids.len();
         let proposal = Command::of(Write::LeaseRenew { ids }).encode();
-        let deadline = service.deadline();
+        let deadline = service.node.deadline();
         loop {
             match service.commit_by(&proposal, deadline).await {
                 Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
@@ -256,9 +256,9 @@ impl Renew for RenewByConsensus {
                     return Ok(Renewed { revision, ttls });
                 }
                 Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {
-                    return Err(service.refusal(rejection, revision));
+                    return Err(service.node.refusal(rejection, revision));
                 }
-                Ok(_) => return Err(service.unexpected("a keep-alive")),
+                Ok(_) => return Err(service.node.unexpected("a keep-alive")),
                 // To renew twice does no harm.
                 Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline.at => {
                     tokio::time::sleep(RETRY_PAUSE).await;

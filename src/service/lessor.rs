@@ -239,14 +239,14 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
 
 impl Leader for Arc<Service> {
     fn leases(&self) -> &LeaseTable {
-        self.store.leases()
+        self.node.store.leases()
     }
 
     async fn confirm(&self) -> Result<(), ForwardError> {
         if Mutant::DeposedLessor.is_awake() {
             return Ok(());
         }
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         let index = self.read_index.get_as_leader().await?;
         let applied = self.wait_applied(index, deadline).await;
         applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
@@ -255,12 +255,12 @@ impl Leader for Arc<Service> {
     async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
         // Applying it would end nothing, and it would be proposed again at once.
         if !expired.is_empty()
-            && let Some(alarm) = self.store.store().alarm_of(AlarmKind::Corrupt)
+            && let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt)
         {
             return Err(ForwardError::Unavailable(format!("no lease ends: the alarm {alarm} is raised")));
         }
         let command = Command::of(Write::LeaseTick { term, clock, expired });
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         let outcome = if Mutant::DeposedLessor.is_awake() {
             let committed = self.commit_by(&command.encode(), deadline).await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?

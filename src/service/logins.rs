@@ -36,7 +36,7 @@ impl Service {
     pub(super) fn recall_password(&self, name: &str, password: &str) -> Option<u64> {
         let passwords = &self.passwords;
         let at = passwords.recall(&passwords.tag(name, password)?)?;
-        Some(at).filter(|at| self.store.rules().recognizes(name, *at))
+        Some(at).filter(|at| self.node.store.rules().recognizes(name, *at))
     }
 
     /// Finds out whether name and password belong together; answers the revision of the rules by
@@ -53,7 +53,7 @@ impl Service {
     ) -> Result<u64, Error> {
         let passwords = &self.passwords;
         let tag = passwords.tag(name, password);
-        let rules = self.store.rules_now();
+        let rules = self.node.store.rules_now();
         let user = rules.user(name).ok();
         if user.is_some_and(|user| user.no_password) {
             return Err(AccessRefusal::NoPassword.into());

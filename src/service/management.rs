@@ -22,7 +22,7 @@ use crate::keyspace::KeyRange;
 impl Service {
     /// Whether callers are asked who they are, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
-        self.store.rules().is_enabled()
+        self.node.store.rules().is_enabled()
     }
 
     /// Waits until this node knows whether callers are asked who they are.
@@ -33,7 +33,7 @@ impl Service {
     /// # Errors
     /// When no leader says how far the log goes, or this node does not get there in time.
     pub async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
-        let is_asked = self.options.cluster_secret.is_some() || self.store.rules().is_enabled();
+        let is_asked = self.node.secret().is_some() || self.node.store.rules().is_enabled();
         if is_asked || self.is_leader() {
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl Caller {
     /// When it is not allowed to look at the cluster.
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let author = self.ask(Request::Look).await?;
-        let rules = self.service.store.rules_now();
+        let rules = self.service.node.store.rules_now();
         let LoadByPrefix { seconds, mut prefixes } = self.service.heat.read();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());
@@ -186,6 +186,7 @@ impl Caller {
     pub async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
         let _place = self.ask_for_work(Request::Measure).await?;
         self.service
+            .node
             .scan(self.holder(), self.deadline(), move |store, _| {
                 let (revision, hash) = match revision {
                     0 => store.state_hash(),

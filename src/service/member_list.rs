@@ -102,20 +102,20 @@ impl Service {
     /// were never heard of are taken to be configured as this node is, and asked for the next time.
     pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
         let view = self.view();
-        let own = self.options.http_addr.to_string();
-        let has_one_port = at_port_of(&self.options.advertise_addr, &own) == self.options.advertise_addr;
+        let own = self.node.addrs.http.to_string();
+        let has_one_port = at_port_of(&self.node.addrs.advertise, &own) == self.node.addrs.advertise;
         let mut is_new = false;
         let urls = view.membership.nodes().map(|(id, member)| {
             let addr = self.client_addrs.known_http(*id).unwrap_or_else(|| {
                 is_new = true;
                 if has_one_port { member.addr.clone() } else { at_port_of(&member.addr, &own) }
             });
-            self.client_url(&addr)
+            self.node.client_url(&addr)
         });
         let urls: Vec<_> = urls.collect();
         if is_new {
             let service = Arc::clone(self);
-            self.runtime.spawn(async move { service.hear_of(&view.membership).await });
+            self.node.runtime.spawn(async move { service.hear_of(&view.membership).await });
         }
         urls
     }
@@ -137,7 +137,7 @@ impl Service {
             return;
         }
         let service = Arc::clone(self);
-        let asking = self.runtime.spawn(async move {
+        let asking = self.node.runtime.spawn(async move {
             // Their answers are remembered where they arrive.
             join_all(due.iter().map(|(id, addr)| service.status_of(*id, addr))).await;
         });

@@ -5,7 +5,6 @@ use std::future::Future;
 use super::consistency::Consistency;
 use super::handle::Service;
 use super::readiness::{Contact, PATIENCE};
-use super::view::RETRY_AFTER;
 use crate::deadline::Deadline;
 use crate::error::Error;
 
@@ -15,21 +14,22 @@ impl Service {
     /// # Errors
     /// [`Error::Unavailable`] with the reason when it would not.
     pub async fn ready(&self) -> Result<(), Error> {
-        let not_ready = |reason: String| Error::Unavailable { reason, retry_after: RETRY_AFTER };
-        if let Some(reason) = self.soundness.trouble() {
-            return Err(not_ready(reason));
+        if let Some(reason) = self.node.soundness.trouble() {
+            return Err(Error::unavailable(reason));
         }
         if let Some(reason) = self.readiness.now().await.trouble(self.node_id()) {
-            return Err(not_ready(reason));
+            return Err(Error::unavailable(reason));
         }
         // A majority that was there a moment ago may be gone.
         let reading = self.wait_for(Consistency::Linearizable, Deadline::after(PATIENCE));
-        reading.await.map_err(|error| not_ready(format!("no leader confirms that it leads: {error}")))
+        reading
+            .await
+            .map_err(|error| Error::unavailable(format!("no leader confirms that it leads: {error}")))
     }
 
     /// Why the node is not ready, as far as it knows without asking anybody.
     pub(super) fn trouble(&self) -> Option<String> {
-        self.soundness.trouble().or_else(|| self.readiness.trouble())
+        self.node.soundness.trouble().or_else(|| self.readiness.trouble())
     }
 
     /// Whether the cluster has removed this node from its members, as far as the node knows.

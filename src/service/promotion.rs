@@ -40,14 +40,14 @@ impl Service {
     /// Notes whether this node is to ask for a vote once it has everything.
     pub(super) fn seek_vote(&self, seeks: bool) -> Result<(), Error> {
         let noted = self.candidacy.set(seeks);
-        noted.map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })
+        noted.map_err(|error| self.node.internal(error))
     }
 
     /// Asks for a vote if this is a learner that has everything, and for no more once it has one.
     async fn ask_for_vote(&self) -> Result<(), Error> {
         let id = self.node_id();
         let membership = self.view().membership;
-        let applied = self.store.applied_index().load(Ordering::Acquire);
+        let applied = self.node.store.applied_index().load(Ordering::Acquire);
         // A membership that is not committed may be taken back.
         let is_settled = membership.log_id().is_some_and(|set| set.index <= applied);
         if !is_settled || membership.get_node(&id).is_none() {
@@ -60,11 +60,11 @@ impl Service {
             return Ok(());
         }
         // It would count among the voters and elect nobody.
-        if self.suffrage.may_vote().is_err() {
+        if self.node.suffrage.may_vote().is_err() {
             return Ok(());
         }
         // A question that keeps no change of the members waiting, unlike the request below.
-        let progress = self.manage(ManageRequest::Replication, self.patience()).await?;
+        let progress = self.manage(ManageRequest::Replication, self.node.patience()).await?;
         let ManageResponse::Replication { last_log_index, matched } = progress else { return Ok(()) };
         let matched = matched.into_iter().find(|(node, _)| *node == id).and_then(|(_, index)| index);
         if !lacks_little(matched, last_log_index) {
@@ -81,6 +81,6 @@ impl Service {
                 ),
             });
         }
-        self.promote(id, self.patience()).await
+        self.promote(id, self.node.patience()).await
     }
 }

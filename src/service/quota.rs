@@ -49,7 +49,7 @@ impl Service {
     async fn count_on(&self) -> bool {
         let Some((prefix, from)) = self.next_to_count() else { return false };
         let counting = Command::of(Write::Quota(QuotaChange::Count { prefix, from }));
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         // Not among clients' writes, which may take all places.
         match self.propose(counting.encode(), deadline).await {
             Ok(outcome) => outcome.result == OutcomeResult::Nothing,
@@ -62,7 +62,7 @@ impl Service {
 
     /// The prefix of a quota whose keys are not all counted, and the key that is next.
     fn next_to_count(&self) -> Option<(Bytes, Bytes)> {
-        let store = self.store.store();
+        let store = self.node.store.store();
         // Damaged data has other lengths than that of other nodes.
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             return None;
@@ -81,9 +81,9 @@ impl Service {
     ) -> Result<(), Error> {
         let Write::Put { key, value, lease: 0 } = &command.write else { return Ok(()) };
         let refusal = || {
-            let store = self.store.store();
+            let store = self.node.store.store();
             let found = store.why_beyond_quota(key, value.len());
-            found.ok().flatten().map(|rejection| self.refusal(rejection, store.revision()))
+            found.ok().flatten().map(|rejection| self.node.refusal(rejection, store.revision()))
         };
         if command.condition.is_some() || refusal().is_none() {
             return Ok(());
@@ -93,14 +93,14 @@ impl Service {
             return Ok(());
         }
         match refusal() {
-            Some(refusal) if !self.is_remembered(command) => Err(refusal),
+            Some(refusal) if !self.node.is_remembered(command) => Err(refusal),
             Some(_) | None => Ok(()),
         }
     }
 
     /// Adds the first quotas to the figures.
     pub(super) fn quota_figures(&self, out: &mut Figures) {
-        let quotas = self.store.store().quotas();
+        let quotas = self.node.store.store().quotas();
         // Two prefixes never look alike, whatever their bytes are.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];
         let told = || quotas.iter().take(MAX_TOLD);
@@ -121,7 +121,7 @@ impl Caller {
     pub async fn set_quota(&self, prefix: Bytes, limit: u64) -> Result<(i64, Quota), Error> {
         self.may_manage().await?;
         check_key(&prefix, self.limits())?;
-        let known = self.service.store.store().quotas();
+        let known = self.service.node.store.store().quotas();
         if known.len() >= MAX_QUOTAS && !known.contains_key(&prefix) {
             return Err(Error::Invalid(format!("there are {} quotas; remove some of them", known.len())));
         }
@@ -140,7 +140,7 @@ impl Caller {
         self.may_manage().await?;
         let outcome = self.write(Command::of(Write::Quota(QuotaChange::Remove { prefix }))).await?;
         let OutcomeResult::Deleted { count } = outcome.result else {
-            return Err(self.service.unexpected("the end of a quota"));
+            return Err(self.service.node.unexpected("the end of a quota"));
         };
         if count > 0 {
             tracing::info!("a quota was removed through this node");
@@ -166,17 +166,17 @@ impl Caller {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
         let author = self.ask(Request::Look).await?;
         // Rules and quotas of now, of which nothing more is waited for.
-        let rules = self.service.store.rules_now();
+        let rules = self.service.node.store.rules_now();
         let may_see =
             |prefix: &Bytes| rules.judge_reading(&author, &KeyRange::prefix(prefix.clone())).is_none();
-        let quotas = self.service.store.store().quotas();
+        let quotas = self.service.node.store.store().quotas();
         let seen = quotas.iter().filter(|(prefix, _)| may_see(prefix));
         let seen = seen.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
         Ok((self.service.revision(), seen))
     }
 
     fn known_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
-        let quotas = self.service.store.store().quotas();
+        let quotas = self.service.node.store.store().quotas();
         quotas.get(prefix).cloned().ok_or_else(|| {
             Error::NotFound("exactly this prefix has no quota; `kvorum quota list` shows all".to_owned())
         })

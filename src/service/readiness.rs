@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::chronicle::Chronicle;
 use super::read_index::ReadIndex;
 use super::standing::Standing;
-use super::view::{RETRY_AFTER, View, why_no_leader};
+use super::view::{View, why_no_leader};
 use crate::error::Error;
 use crate::openraft_network::forward::ForwardError;
 use crate::tasks::Handle;
@@ -131,7 +131,7 @@ impl Readiness {
             return Ok(());
         }
         let reason = look.standing.trouble(self.node).unwrap_or_default();
-        Err(Error::Unavailable { reason, retry_after: RETRY_AFTER })
+        Err(Error::unavailable(reason))
     }
 
     /// The finding of the next look, which is that of all who ask meanwhile. One that is under way

@@ -59,7 +59,7 @@ const CONTENTS: [&str; 6] =
 impl Service {
     /// Raft's metrics as `/metrics` gives them in JSON.
     pub fn raft_metrics(&self, sight: Sight) -> Value {
-        let metrics = self.metrics();
+        let metrics = self.node.metrics();
         let membership = &metrics.membership_config;
         let told = membership.nodes().filter(|_| sight == Sight::Whole);
         let nodes: serde_json::Map<_, _> =
@@ -89,12 +89,12 @@ impl Service {
 
     /// The figures that other systems of this kind have too.
     pub fn vitals(&self) -> Vitals {
-        let metrics = self.metrics();
+        let metrics = self.node.metrics();
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
         let requests = &self.counters;
         let waiting_writes = self.waiting_writes.taken() + self.forwarded_writes.taken();
-        let state_bytes = self.store.store().disk_bytes();
-        let space = &self.space;
+        let state_bytes = self.node.store.store().disk_bytes();
+        let space = &self.node.space;
         let room = space.room().free.saturating_sub(space.reserve());
         let by_disk = state_bytes.saturating_add(room);
         let (state_bytes, largest_state_bytes) = match self.allowance.read() {
@@ -112,11 +112,11 @@ impl Service {
             applied_index: index(metrics.last_applied),
             waiting_writes,
             failed_writes: requests.write_failures.troubles(),
-            log_syncs: self.log.metrics().syncs,
-            applies: self.store.counters().batches.read(),
+            log_syncs: self.node.log.metrics().syncs,
+            applies: self.node.store.counters().batches.read(),
             state_bytes,
             largest_state_bytes,
-            peers: self.transport.figures(),
+            peers: self.node.transport.figures(),
         }
     }
 
@@ -140,7 +140,7 @@ impl Service {
     }
 
     fn raft_figures(&self, out: &mut Figures) {
-        let metrics = self.metrics();
+        let metrics = self.node.metrics();
         let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
         out.gauges("build_info", "Always 1; the labels say what runs", [(version, 1)]);
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
@@ -175,7 +175,7 @@ impl Service {
     }
 
     fn peer_figures(&self, out: &mut Figures) {
-        let peers = self.transport.figures();
+        let peers = self.node.transport.figures();
         let label = |id: &NodeId| vec![("peer", id.to_string())];
         let counts =
             |value: fn(&PeerFigures) -> u64| peers.iter().map(move |(id, peer)| (label(id), value(peer)));
@@ -207,12 +207,12 @@ impl Service {
 
     fn storage_figures(&self, out: &mut Figures) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let log = self.log.metrics();
+        let log = self.node.log.metrics();
         out.counter("log_appended_entries", "Entries appended to the log", log.appended_entries);
         out.counter("log_appended_bytes", "Bytes appended to the log", log.appended_bytes);
         out.times("log_sync_duration_seconds", "Synced writes of the log", log.syncs);
         out.gauge("log_cache_bytes", "Bytes of recent log entries in memory", log.cache_bytes);
-        let apply = self.store.counters();
+        let apply = self.node.store.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
         let batches = "Batches in which entries are applied";
         out.times("apply_duration_seconds", batches, apply.batches.read());
@@ -224,7 +224,7 @@ impl Service {
             "Snapshots installed from a peer",
             get(&apply.snapshots_installed),
         );
-        let store = self.store.store();
+        let store = self.node.store.store();
         out.gauge("feature_level", "Feature level that all members agreed on", store.feature_level());
         out.gauge("revision", "Revision of the data", store.revision());
         out.gauge("compacted_revision", "Newest compacted revision", store.compacted_revision());
@@ -235,9 +235,9 @@ impl Service {
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
-        out.gauge("log_bytes", "Bytes of the log on disk", self.data.log_bytes());
+        out.gauge("log_bytes", "Bytes of the log on disk", self.node.data.log_bytes());
         self.integrity_figures(out);
-        let space = &self.space;
+        let space = &self.node.space;
         out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
         out.gauge("disk_total_bytes", "Bytes of the data folder's disk", space.room().total);
         out.gauge("disk_reserve_bytes", "Free bytes below which what adds data is refused", space.reserve());
@@ -250,7 +250,7 @@ impl Service {
     }
 
     fn integrity_figures(&self, out: &mut Figures) {
-        let soundness = &self.soundness;
+        let soundness = &self.node.soundness;
         out.gauge(
             "data_damaged",
             "Whether this node's data is damaged, so that it serves nobody (0 or 1)",
@@ -286,7 +286,7 @@ impl Service {
         out.counter("reads_local", "Local reads", get(&requests.reads_local));
         out.counter("read_index_rounds", "Confirmations shared by reads", get(&requests.read_index_rounds));
         out.counter("txns", "Transactions asked of this node", get(&requests.txns));
-        out.gauge("leases", "Leases that live", self.store.leases().len());
+        out.gauge("leases", "Leases that live", self.node.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", get(&requests.lease_renewals));
         out.counter(

@@ -4,6 +4,9 @@
 //! megabytes. A snapshot is built anew too when the one that is there is what keeps much
 //! on disk that the state has given up. Raft itself builds none unasked.
 
+use crate::config::Config;
+use crate::store::Space;
+
 /// The part of the state that only the snapshot may keep besides.
 const STALE_SHARE: u64 = 4;
 /// While a follower still needs it, the log may grow to so many times of what a snapshot
@@ -16,17 +19,22 @@ const ARCHIVE_SHARE: u64 = 8;
 /// costs the archive less.
 const ARCHIVE_BYTES: u64 = 4 << 30;
 
+/// Parts of a disk that the log takes at most, since a snapshot and behind it. On a small disk it would
+/// otherwise leave no room for the data.
+const SNAPSHOT_SHARE: u64 = 16;
+const KEEP_SHARE: u64 = 32;
+
 /// How much there may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retention {
+pub(super) struct Retention {
     /// Applied entries after which the next snapshot is built.
-    pub snapshot_entries: u64,
+    pub(super) snapshot_entries: u64,
     /// Bytes of the log after which it is built.
-    pub snapshot_bytes: u64,
+    pub(super) snapshot_bytes: u64,
     /// Bytes of the log that stay behind a snapshot. Raft bounds their number.
-    pub keep_bytes: u64,
+    pub(super) keep_bytes: u64,
     /// Entries that stay there, if it is not Raft that bounds them, which knows no archive.
-    pub keep_entries: Option<u64>,
+    pub(super) keep_entries: Option<u64>,
 }
 
 /// The holdings of a node.
@@ -53,6 +61,16 @@ impl Holdings {
 }
 
 impl Retention {
+    /// As `config` says, and no more than the disk has `space` for.
+    pub(super) fn of(config: &Config, space: &Space) -> Self {
+        Self {
+            snapshot_entries: config.snapshot_log_entries,
+            snapshot_bytes: space.part(SNAPSHOT_SHARE, config.snapshot_log_bytes),
+            keep_bytes: space.part(KEEP_SHARE, config.log_bytes_to_keep),
+            keep_entries: config.archive.is_some().then_some(config.log_entries_to_keep),
+        }
+    }
+
     /// True if the snapshot keeps so much for itself that it is to be built anew.
     pub(super) fn is_stale(&self, has: &Holdings) -> bool {
         let much = (self.snapshot_bytes / 2).max(has.state_bytes / STALE_SHARE);

@@ -28,7 +28,7 @@ const LONG_AT_ONCE: usize = 4;
 const QUESTIONS_OF_SHORT: u32 = 3;
 
 /// All places.
-pub(super) struct Scans {
+pub(crate) struct Scans {
     short: Arc<Line>,
     long: Arc<Line>,
 }

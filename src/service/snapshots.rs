@@ -30,7 +30,7 @@ pub(super) async fn run(service: Weak<Service>, retention: Retention) {
             continue;
         }
         if counted.elapsed() >= COUNT {
-            let store = node.store.clone();
+            let store = node.node.store.clone();
             stale_bytes = tasks::spawn_blocking(move || store.stale_bytes()).await.unwrap_or(0);
             counted = Instant::now();
         }
@@ -38,8 +38,8 @@ pub(super) async fn run(service: Weak<Service>, retention: Retention) {
         if retention.is_due(&has) {
             let (is_overdue, is_stale) =
                 (retention.is_overdue(has.log_bytes, &has), retention.is_stale(&has));
-            node.store.demand_snapshot(is_overdue, is_stale);
-            if node.raft.trigger().snapshot().await.is_err() {
+            node.node.store.demand_snapshot(is_overdue, is_stale);
+            if node.node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
             // Of the next one nothing is known yet.
@@ -51,15 +51,15 @@ pub(super) async fn run(service: Weak<Service>, retention: Retention) {
 
 impl Service {
     pub(super) fn holdings(&self, stale_bytes: u64) -> Holdings {
-        let store = &self.store;
+        let store = &self.node.store;
         let snapshot = store.snapshot_index();
         let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
         Holdings {
             entries: applied.saturating_sub(snapshot),
-            log_bytes: self.log.bytes_after(snapshot),
+            log_bytes: self.node.log.bytes_after(snapshot),
             stale_bytes,
             state_bytes: store.store().disk_bytes(),
-            is_short: matches!(self.space.level(), Level::Critical | Level::Short),
+            is_short: matches!(self.node.space.level(), Level::Critical | Level::Short),
         }
     }
 
@@ -68,33 +68,33 @@ impl Service {
     /// instead.
     async fn shorten_log(&self, retention: &Retention, has: &Holdings, asked: &mut u64) {
         let (snapshot, purged, is_leader) = {
-            let metrics = self.raft.metrics();
+            let metrics = self.node.raft.metrics();
             let metrics = metrics.borrow_watched();
             let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |log_id| log_id.index);
             (index(metrics.snapshot), index(metrics.purged), metrics.state == ServerState::Leader)
         };
-        let log = &self.log;
+        let log = &self.node.log;
         let by_entries = retention.keep_entries.map_or(0, |keep| snapshot.saturating_sub(keep));
         let wanted = log.cut_keeping(snapshot, retention.keep_bytes).max(by_entries);
         let upto = self.purgeable(wanted, snapshot, has);
-        if upto > purged.max(*asked) && self.raft.trigger().purge_log(upto).await.is_ok() {
+        if upto > purged.max(*asked) && self.node.raft.trigger().purge_log(upto).await.is_ok() {
             *asked = upto;
         }
         // No follower has to do with what waits for the archive.
         let archives = log.bytes_after(upto).saturating_sub(log.bytes_after(wanted));
         let log_bytes = log.bytes_after(purged).saturating_sub(archives);
         let is_held_up = upto > purged && retention.is_overdue(log_bytes, has);
-        self.transport.give_up_behind(if is_leader && is_held_up { upto } else { 0 });
+        self.node.transport.give_up_behind(if is_leader && is_held_up { upto } else { 0 });
     }
 
     /// Up to where the log may be purged of what lies up to `upto`: what is archived, and what is too much to
     /// wait for the archive in front of the snapshot.
     pub(super) fn purgeable(&self, upto: u64, snapshot: u64, has: &Holdings) -> u64 {
-        if self.options.archive.is_none() {
+        if self.node.config.archive.is_none() {
             return upto;
         }
         let archived = self.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
-        let most = has.archive_bytes(self.space.room().free);
-        upto.min(archived.max(self.log.cut_keeping(snapshot, most)))
+        let most = has.archive_bytes(self.node.space.room().free);
+        upto.min(archived.max(self.node.log.cut_keeping(snapshot, most)))
     }
 }

@@ -15,7 +15,7 @@ use crate::store::rebuilding::{Rebuilding, Stage};
 
 /// The worth of the data, as far as it is known.
 #[derive(Debug)]
-pub(super) struct Soundness {
+pub(crate) struct Soundness {
     node: NodeId,
     /// The same as whether there is damage in `found`, for a look with each request.
     is_damaged: AtomicBool,
@@ -49,7 +49,7 @@ struct Found {
 impl Soundness {
     /// The worth of `data` as it was noted there. If the node never `rebuilds` it, damage counts only once it
     /// is met again.
-    pub(super) fn of(data: &DataDir, rebuilds: bool) -> Self {
+    pub(crate) fn of(data: &DataDir, rebuilds: bool) -> Self {
         let last = Rebuilding::last(data);
         // The others did not suffice when the node started.
         let due = last.as_ref().filter(|last| rebuilds && last.is_due(data));

@@ -100,8 +100,8 @@ impl Service {
 
     /// Looks at the disk, and at what the state takes of it if that has a bound.
     async fn look_at_space(&self) {
-        let (space, allowance) = (Arc::clone(&self.space), Arc::clone(&self.allowance));
-        let store = self.store.clone();
+        let (space, allowance) = (Arc::clone(&self.node.space), Arc::clone(&self.allowance));
+        let store = self.node.store.clone();
         // Some file systems take their time.
         let looked = tasks::spawn_blocking(move || {
             allowance.look(|| store.store().kept_bytes());
@@ -115,7 +115,7 @@ impl Service {
 
     /// How long it can't possibly be time for the alarm.
     fn pause_of_space(&self) -> Duration {
-        let space = &self.space;
+        let space = &self.node.space;
         let on_disk = space.room().free.checked_sub(space.reserve());
         let of_quota = self.allowance.read().and_then(|(used, most)| most.checked_sub(used));
         pause_before(on_disk, SHORTEST_PAUSE).min(pause_before(of_quota, SHORTEST_PAUSE_OF_QUOTA))
@@ -131,8 +131,8 @@ impl Service {
 
     /// Raises or disarms this node's alarm if the disk or the quota says so.
     async fn tell_of_space(&self) -> Result<(), Error> {
-        let (member, space, allowance) = (self.node_id(), &self.space, &self.allowance);
-        let is_raised = self.store.store().alarms().contains(&low_disk(member));
+        let (member, space, allowance) = (self.node_id(), &self.node.space, &self.allowance);
+        let is_raised = self.node.store.store().alarms().contains(&low_disk(member));
         let level = space.level().min(allowance.level());
         let Some(raise) = verdict(level, is_raised) else { return Ok(()) };
         if self.view().membership.get_node(&member).is_none() {
@@ -160,21 +160,21 @@ impl Service {
 
     async fn set_low_disk(&self, member: NodeId, raised: bool) -> Result<(), Error> {
         let command = Command::of(Write::Alarm { kind: AlarmKind::LowDisk, member, raised });
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         // Not among clients' writes, which may take all places.
         self.commit_by(&command.encode(), deadline).await.map(drop)
     }
 
     /// As the leader, disarms what members that are gone can't disarm themselves.
     async fn disarm_for_absent(&self, silent: &mut Silent) {
-        let raised = self.store.store().alarms();
+        let raised = self.node.store.store().alarms();
         let others = raised.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk);
         let others: Vec<_> = others.map(|alarm| alarm.member).filter(|id| *id != self.node_id()).collect();
         if !self.is_leader() || others.is_empty() {
             silent.0.clear();
             return;
         }
-        let (metrics, now) = (self.metrics(), Instant::now());
+        let (metrics, now) = (self.node.metrics(), Instant::now());
         for member in others {
             let is_member = metrics.membership_config.get_node(&member).is_some();
             let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&member)).copied().flatten();
@@ -205,14 +205,14 @@ impl Service {
             return Ok(());
         }
         match self.who_lacks_room(&command.write) {
-            Some(member) if !self.is_remembered(command) => Err(Error::NoSpace { member }),
+            Some(member) if !self.node.is_remembered(command) => Err(Error::NoSpace { member }),
             Some(_) | None => Ok(()),
         }
     }
 
     /// The first member that has no room for `write`.
     fn who_lacks_room(&self, write: &Write) -> Option<NodeId> {
-        let store = self.store.store();
+        let store = self.node.store.store();
         if store.alarm_of(AlarmKind::Corrupt).is_some() {
             // The refusal names that one then.
             return None;
@@ -239,13 +239,7 @@ impl Service {
             | Write::Quota(_)
             | Write::Member(_) => false,
         };
-        (needs_some && self.space.level() == Level::Critical).then(|| self.node_id())
-    }
-
-    /// True if `command` repeats one whose outcome is known.
-    pub(super) fn is_remembered(&self, command: &Command) -> bool {
-        let token = command.idempotency.as_ref().map(|idempotency| &idempotency.token);
-        token.is_some_and(|token| self.store.remembers(token).unwrap_or(true))
+        (needs_some && self.node.space.level() == Level::Critical).then(|| self.node_id())
     }
 }
 

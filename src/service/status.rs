@@ -230,23 +230,14 @@ pub struct StateHash {
 }
 
 impl Service {
-    pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {
-        self.raft.metrics().borrow_watched().clone()
-    }
-
     /// The names of this node and its cluster.
     pub fn identity(&self) -> Identity {
         Identity {
             // Zero stands for none, here and at the clients.
-            cluster_id: self.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
+            cluster_id: self.node.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
             member_id: self.node_id(),
             term: self.view.borrow().vote.leader_id.term,
         }
-    }
-
-    /// The cluster that this node belongs to, 16 hexadecimal digits.
-    pub fn cluster_id(&self) -> Option<String> {
-        self.data.belonging().map(|it| it.cluster_id.to_string())
     }
 
     /// True if this node is a member without a vote.
@@ -256,17 +247,12 @@ impl Service {
         membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
     }
 
-    /// The revision of this node's data.
-    pub fn revision(&self) -> i64 {
-        self.store.store().revision()
-    }
-
     /// This node's account of itself.
     pub fn status(&self) -> Status {
-        let metrics = self.metrics();
-        let store = self.store.store();
-        let (revision, hash) = with_rules(store.state_hash(), self.store.rules().hash());
-        let room = self.space.room();
+        let metrics = self.node.metrics();
+        let store = self.node.store.store();
+        let (revision, hash) = with_rules(store.state_hash(), self.node.store.rules().hash());
+        let room = self.node.space.room();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
         let not_ready_reason = self.trouble();
         Status {
@@ -274,9 +260,9 @@ impl Service {
             cluster_id: self.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: store.feature_level(),
-            addr: self.options.advertise_addr.clone(),
-            http_addr: self.options.http_addr.to_string(),
-            grpc_addr: self.options.grpc_addr.clone(),
+            addr: self.node.addrs.advertise.clone(),
+            http_addr: self.node.addrs.http.to_string(),
+            grpc_addr: self.node.addrs.advertised_grpc(),
             role: self.role(&metrics).to_owned(),
             term: metrics.current_term,
             leader_id: self.readiness.leader(),
@@ -290,17 +276,17 @@ impl Service {
             revision,
             compacted_revision: store.compacted_revision(),
             state_hash: format!("{hash:016x}"),
-            data_bytes: store.disk_bytes() + self.data.log_bytes(),
+            data_bytes: store.disk_bytes() + self.node.data.log_bytes(),
             disk_free_bytes: room.free,
             disk_total_bytes: room.total,
-            disk_reserve_bytes: self.space.reserve(),
+            disk_reserve_bytes: self.node.space.reserve(),
             resident_bytes: resident_bytes(),
             uptime_seconds: self.started.elapsed().as_secs(),
             alarms: self.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
             certificate_days: self.certificate_days.get().map(|days| days()),
             damage: self.damage(),
-            rebuilt_ms: self.soundness.rebuilt_ms,
-            superseded: self.transport.departed(),
+            rebuilt_ms: self.node.soundness.rebuilt_ms,
+            superseded: self.node.transport.departed(),
         }
     }
 
@@ -372,6 +358,7 @@ impl Service {
         }
         let body = bytes::Bytes::from_static(b"{}");
         let answer = self
+            .node
             .transport
             .call_as(Purpose::Forward, id, addr, "/peer-status", JSON, body, STATUS_TIMEOUT)
             .await
@@ -392,7 +379,7 @@ impl Service {
     pub(super) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node_id();
         let internal = |reason: String| Error::Internal { node, reason };
-        let Some(applied) = self.store.applied_log_id() else {
+        let Some(applied) = self.node.store.applied_log_id() else {
             return Err(Error::Conflict {
                 code: "conflict",
                 message: format!(
@@ -400,7 +387,7 @@ impl Service {
                 ),
             });
         };
-        let trigger = self.raft.trigger();
+        let trigger = self.node.raft.trigger();
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         loop {
             // Asked for again and again: it is put off while a snapshot is being sent.
@@ -415,7 +402,7 @@ impl Service {
                 )));
             }
         }
-        let Some((meta, snapshot_id)) = self.store.current_snapshot() else {
+        let Some((meta, snapshot_id)) = self.node.store.current_snapshot() else {
             return Err(internal("the snapshot that was just built is gone".to_owned()));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);
@@ -440,7 +427,7 @@ impl Service {
         deadline: Instant,
         condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
     ) -> bool {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.node.raft.metrics();
         loop {
             if condition(&metrics.borrow_watched()) {
                 return true;

@@ -55,7 +55,7 @@ impl Service {
             None => self.successor_among(&others).await?,
         };
         self.ready_to_lead(to).await?;
-        let triggered = self.raft.trigger().transfer_leader(to).await;
+        let triggered = self.node.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|fatal| Error::Internal { node: mine, reason: fatal.to_string() })?;
         let mut view = self.view.clone();
         let changed = view.wait_for(|view| view.leader == Some(to));
@@ -77,7 +77,7 @@ impl Service {
             });
         }
         let reachable = self.reachable_among(voters).await;
-        let replication = self.metrics().replication.unwrap_or_default();
+        let replication = self.node.metrics().replication.unwrap_or_default();
         reachable.into_iter().max_by_key(|id| replication.get(id).copied().flatten()).ok_or_else(|| {
             Error::Conflict {
                 code: "unreachable_successor",
@@ -98,7 +98,7 @@ impl Service {
                 message: format!("{error}, so it can't take over; start it first, or choose another node"),
             })?;
             let (last_log_index, matched_index) = self.progress_of(id);
-            let purged_index = self.metrics().purged.map(|log_id| log_id.index);
+            let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
             // Entries that are purged would have to come as a snapshot.
             if matched_index >= purged_index && lacks_little(matched_index, last_log_index) {
                 return Ok(());

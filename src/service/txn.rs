@@ -55,7 +55,7 @@ impl Caller {
         let command = Command { idempotency, ..Command::of(Write::Txn(txn)) };
         let outcome = self.write(command).await?;
         let OutcomeResult::Txn(done) = outcome.result else {
-            return Err(self.service.unexpected("a transaction"));
+            return Err(self.service.node.unexpected("a transaction"));
         };
         Ok((outcome.revision, done))
     }
@@ -147,10 +147,10 @@ impl Caller {
             read(store, &mut room, meter).map(|found| (found, room))
         };
         if at_once {
-            let found = read(&self.service.store.store(), &Meter::unlimited());
-            return found.map_err(|error| self.service.why_not_read(error));
+            let found = read(&self.service.node.store.store(), &Meter::unlimited());
+            return found.map_err(|error| self.service.node.why_not_read(error));
         }
-        self.service.scan(self.holder(), deadline, read).await
+        self.service.node.scan(self.holder(), deadline, read).await
     }
 }
 
@@ -166,26 +166,22 @@ impl Service {
         };
         // Compaction takes effect with the batch that applies it, and this node may
         // have forwarded it and not applied it yet.
-        let mut applied = self.store.watch_applied();
-        let reached = applied.wait_for(|_| self.store.store().compacted_revision() >= revision);
+        let mut applied = self.node.store.watch_applied();
+        let reached = applied.wait_for(|_| self.node.store.store().compacted_revision() >= revision);
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => {}
-            Ok(Err(_)) => return Err(self.state_machine_stopped()),
+            Ok(Err(_)) => return Err(self.node.state_machine_stopped()),
             Err(_) => return Err(late("does not know it yet")),
         }
-        let store = self.store.clone();
+        let store = self.node.store.clone();
         let until = deadline.at.into_std();
-        let waiting = self.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
+        let waiting = self.node.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
         match waiting.await {
             Ok(Ok(true)) => Ok(()),
             Ok(Ok(false)) => Err(late("is still removing what it made obsolete")),
-            Ok(Err(error)) => Err(self.failed(&error)),
-            Err(error) => Err(self.failed(&error)),
+            Ok(Err(error)) => Err(self.node.internal(error)),
+            Err(error) => Err(self.node.internal(error)),
         }
-    }
-
-    fn failed(&self, error: &dyn std::error::Error) -> Error {
-        Error::Internal { node: self.node_id(), reason: error.to_string() }
     }
 }
 

@@ -32,15 +32,15 @@ impl Service {
         loop {
             tries += 1;
             // A user who was made through another node is known here too.
-            let deadline = self.deadline();
+            let deadline = self.node.deadline();
             self.wait_for(Consistency::Linearizable, deadline).await?;
-            if !self.store.rules().is_enabled() {
+            if !self.node.store.rules().is_enabled() {
                 return Err(AccessRefusal::NotEnabled.into());
             }
             // Always anew: the work of a login also bounds how many tokens somebody can make.
             let at = self.verify_password(name, password, deadline).await?;
-            if let Some(signed) = &self.options.signed_tokens {
-                let rules = self.store.rules_now();
+            if let Some(signed) = &self.signed_tokens {
+                let rules = self.node.store.rules_now();
                 if !rules.recognizes(name, at) {
                     if tries < LOGINS {
                         continue;
@@ -49,13 +49,12 @@ impl Service {
                 }
                 return signed.sign(name, rules.revision()).map_err(|error| not_signed(&error));
             }
-            let letters = random_letters()
-                .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
+            let letters = random_letters().map_err(|error| self.node.internal(error))?;
             let login = Write::Login { name: name.to_owned(), token: fingerprint(&letters), at };
-            match self.write(Command::of(login), self.deadline()).await {
+            match self.write(Command::of(login), self.node.deadline()).await {
                 Ok(_) => {
                     // The login is applied here, so that its place in the log is no later.
-                    let index = self.store.applied_index().load(Ordering::Acquire);
+                    let index = self.node.store.applied_index().load(Ordering::Acquire);
                     return Ok(format!("{letters}.{index}"));
                 }
                 Err(Error::Access(AccessRefusal::WrongPassword)) if tries < LOGINS => {}
@@ -74,11 +73,10 @@ impl Service {
     /// are asked who they are, nobody may pass for a member who has none. It comes before the
     /// first change of users, so that all members have it before it counts.
     async fn share_members_key(&self, patience: Duration) -> Result<(), Error> {
-        if self.store.rules().members_key().is_some() {
+        if self.node.store.rules().members_key().is_some() {
             return Ok(());
         }
-        let letters = random_letters()
-            .map_err(|error| Error::Internal { node: self.node_id(), reason: error.to_string() })?;
+        let letters = random_letters().map_err(|error| self.node.internal(error))?;
         let key = format!("{MEMBERS_KEY}{letters}");
         let sharing = Command::of(Write::Access(AccessChange::ShareKey { key }));
         self.write(sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
@@ -100,7 +98,7 @@ impl Caller {
     /// When `request` is not allowed, or no leader confirms in time.
     async fn rules_for(&self, request: Request<'_>) -> Result<Arc<Rules>, Error> {
         self.look(request, Consistency::Linearizable, self.deadline()).await?;
-        Ok(self.service.store.rules_now())
+        Ok(self.service.node.store.rules_now())
     }
 
     /// Whether callers are asked who they are, and the revision of the rules; anybody may know.
@@ -109,7 +107,7 @@ impl Caller {
     /// For a token that is not valid.
     pub async fn access_status(&self) -> Result<(bool, u64), Error> {
         self.ask(Request::Greet).await?;
-        let rules = self.service.store.rules_now();
+        let rules = self.service.node.store.rules_now();
         Ok((rules.is_enabled(), rules.revision()))
     }
 

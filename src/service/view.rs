@@ -1,7 +1,6 @@
 //! The cluster as this node sees it, and what it says of it to those who find no leader.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::alias::WatchReceiverOf;
@@ -13,9 +12,6 @@ use tokio::sync::watch;
 use super::counters::RequestCounters;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
-
-/// The pause that a client is told to make before it tries an unavailable cluster again.
-pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]

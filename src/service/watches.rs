@@ -48,7 +48,7 @@ impl Caller {
             caller: self.clone(),
             session: service.watch.session(),
             author: None,
-            rules: service.store.watch_rules(),
+            rules: service.node.store.watch_rules(),
             forbidden: HashMap::new(),
         }
     }
@@ -84,7 +84,7 @@ impl Watches {
 
     fn why_forbidden(&self, keys: &KeyRange) -> Option<AccessRefusal> {
         let author = self.author.as_ref()?;
-        self.caller.service.store.rules().judge_reading(author, keys)
+        self.caller.service.node.store.rules().judge_reading(author, keys)
     }
 
     /// Ends a watcher; see [`WatchSession::cancel`].

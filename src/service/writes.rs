@@ -15,7 +15,7 @@ use super::counters::RequestCounters;
 use super::handle::Service;
 use super::load::Place;
 use super::txn::answer_bytes;
-use super::view::{RETRY_AFTER, View, why_no_leader};
+use super::view::{View, why_no_leader};
 use super::write_places::NoPlace;
 use super::write_queue::{Answer, WriteQueue};
 use crate::access::{AccessRefusal, Author, Request};
@@ -78,7 +78,7 @@ impl Caller {
             Ok(()) => self.enter(CallKind::Writes, author),
             Err(refusal) => Err(refusal),
         };
-        let store = &self.service.store;
+        let store = &self.service.node.store;
         if entered.is_err()
             && !command.write.may_add()
             && store.store().alarm_of(AlarmKind::NoSpace).is_some()
@@ -115,7 +115,7 @@ impl Service {
         let outcome = self.commit_by(&proposal, deadline).await?;
         self.load.count_answered(1);
         match outcome.result {
-            OutcomeResult::Rejected(rejection) => Err(self.refusal(rejection, outcome.revision)),
+            OutcomeResult::Rejected(rejection) => Err(self.node.refusal(rejection, outcome.revision)),
             OutcomeResult::Nothing
             | OutcomeResult::Put { .. }
             | OutcomeResult::Deleted { .. }
@@ -155,38 +155,7 @@ impl Service {
             NoPlace::Taken => Error::Overloaded { node: self.node_id() },
             NoPlace::Stopping => {
                 let reason = format!("node {} is stopping", self.node_id());
-                Error::Unavailable { reason, retry_after: RETRY_AFTER }
-            }
-        }
-    }
-
-    /// The answer to a command that every replica refused at `revision`.
-    pub(super) fn refusal(&self, rejection: Rejection, revision: i64) -> Error {
-        match rejection {
-            Rejection::ConditionFailed { mod_revision } => Error::ConditionFailed { mod_revision, revision },
-            Rejection::IdempotencyMismatch => Error::IdempotencyMismatch,
-            Rejection::Undecodable(reason) => Error::Internal {
-                node: self.node_id(),
-                reason: format!("a node of another release refused the command: {reason}"),
-            },
-            Rejection::LeaseNotFound { id } => Error::LeaseNotFound { id },
-            Rejection::LeaseExists { id } => Error::LeaseExists { id },
-            Rejection::KeyNotFound => Error::KeyNotFound,
-            Rejection::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
-            Rejection::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
-            Rejection::AnswerForgotten { revision } => Error::AnswerLost {
-                revision,
-                reason: "it was too large to be kept or carried to another node, or too much is in flight to hold it",
-            },
-            Rejection::NoSpace { member } => Error::NoSpace { member },
-            Rejection::Corrupt { member } => Error::Corrupt { member },
-            Rejection::DeletionTooLarge { max_keys, max_bytes } => {
-                Error::DeletionTooLarge { max_keys, max_bytes }
-            }
-            Rejection::ScanTooLarge { max_keys, max_bytes } => Error::ScanTooLarge { max_keys, max_bytes },
-            Rejection::Access(refusal) => Error::Access(refusal),
-            Rejection::QuotaExceeded { prefix, limit, bytes } => {
-                Error::QuotaExceeded { prefix: String::from_utf8_lossy(&prefix).into_owned(), limit, bytes }
+                Error::unavailable(reason)
             }
         }
     }
@@ -219,19 +188,19 @@ impl Service {
     /// founded they agree within moments, which are waited for.
     async fn check_feature_level(&self, proposal: &Proposal, deadline: Deadline) -> Result<(), Error> {
         let needed = proposal.feature_level();
-        if needed <= self.feature_level() {
+        if needed <= self.node.feature_level() {
             return Ok(());
         }
-        let mut applied = self.store.watch_applied();
-        let risen = applied.wait_for(|_| needed <= self.feature_level());
+        let mut applied = self.node.store.watch_applied();
+        let risen = applied.wait_for(|_| needed <= self.node.feature_level());
         if let Ok(Ok(_)) = tokio::time::timeout_at(deadline.at, risen).await {
             return Ok(());
         }
-        let agreed = self.feature_level();
+        let agreed = self.node.feature_level();
         let reason = format!(
             "this needs feature level {needed}, and the cluster has {agreed}; it rises by itself once all members run a release that understands it"
         );
-        Err(Error::Unavailable { reason, retry_after: RETRY_AFTER })
+        Err(Error::unavailable(reason))
     }
 
     fn check_size(&self, proposal: &Proposal) -> Result<(), Error> {
@@ -240,14 +209,6 @@ impl Service {
             return Ok(());
         }
         Err(Error::TooLarge { what: "the transaction", size, limit, option: "max_request_bytes" })
-    }
-
-    /// An answer to `asked` that the state machine never gives.
-    pub(super) fn unexpected(&self, asked: &str) -> Error {
-        Error::Internal {
-            node: self.node_id(),
-            reason: format!("the state machine answered {asked} with something else"),
-        }
     }
 
     /// Commits and applies `proposal`, wherever the leader is.
@@ -283,7 +244,7 @@ impl Service {
             // "not carried out" into "unknown".
             if deadline.has_passed() {
                 let reason = failure.unwrap_or_else(|| "its time was up before it began".to_owned());
-                return Err(Error::Unavailable { reason, retry_after: RETRY_AFTER });
+                return Err(Error::unavailable(reason));
             }
             view.borrow_and_update();
             let has_leader = self.view.borrow().leader.is_some();
@@ -304,13 +265,13 @@ impl Service {
             });
             pause = wait_to_retry(&mut view, pause, deadline.at).await.ok_or_else(|| {
                 let reason = "the node is stopping".to_owned();
-                Error::Unavailable { reason, retry_after: RETRY_AFTER }
+                Error::unavailable(reason)
             })?;
         }
     }
 
     fn why_no_leader(&self) -> String {
-        let Some(cluster) = self.suffrage.claimed_by() else {
+        let Some(cluster) = self.node.suffrage.claimed_by() else {
             return why_no_leader(&self.view.borrow(), self.node_id());
         };
         format!(
@@ -325,7 +286,7 @@ impl Service {
         proposal: Proposal,
         deadline: Deadline,
     ) -> Result<Outcome, ForwardError> {
-        if self.store.is_void() {
+        if self.node.store.is_void() {
             // Nothing that rests on it may be asked for, by this node's own tasks either.
             return Err(ForwardError::Unavailable(
                 "the leader has lost its state, and hands over".to_owned(),
@@ -343,7 +304,7 @@ impl Service {
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         match request {
             ForwardRequest::Write(proposals) => {
-                let results = if let Some(reason) = self.soundness.trouble() {
+                let results = if let Some(reason) = self.node.soundness.trouble() {
                     // The outcomes would come from its own data.
                     vec![Err(ForwardError::Unavailable(reason)); proposals.len()]
                 } else if self.is_stranger(sender) {
@@ -352,7 +313,7 @@ impl Service {
                     self.propose_forwarded(proposals).await
                 };
                 // Read when all of them have their outcome, which they get once applied.
-                let applied_index = self.store.applied_index().load(Ordering::Acquire);
+                let applied_index = self.node.store.applied_index().load(Ordering::Acquire);
                 ForwardResponse::Write { results, applied_index }
             }
             ForwardRequest::ReadIndex => {
@@ -391,7 +352,7 @@ impl Service {
                 return vec![Err(ForwardError::Unavailable(self.no_place(reason).to_string())); count];
             }
         };
-        let deadline = self.deadline();
+        let deadline = self.node.deadline();
         let mut pending = Vec::with_capacity(count);
         for proposal in proposals {
             pending.push(self.proposer.put(proposal));

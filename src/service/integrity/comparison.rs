@@ -73,9 +73,10 @@ impl Comparison {
 
 impl Service {
     /// The fingerprint of this node's data, at the revision `at` if that is asked for.
-    pub(in crate::service) async fn fingerprint(&self, at: Option<i64>) -> Fingerprint {
+    pub(crate) async fn fingerprint(&self, at: Option<i64>) -> Fingerprint {
         let hash = match at {
             Some(at) => self
+                .node
                 .scan(Holder::default(), Deadline::after(PATIENCE), move |store, _| store.hash_at(at))
                 .await
                 .ok(),
@@ -84,18 +85,11 @@ impl Service {
         Fingerprint {
             revision: self.revision(),
             hash,
-            is_sound: self.is_sound(),
-            is_copy: self.store.is_copy(),
-            log_end: Some(self.log.end().map_or(0, |end| end.index)),
+            is_sound: self.node.is_sound(),
+            is_copy: self.node.store.is_copy(),
+            log_end: Some(self.node.log.end().map_or(0, |end| end.index)),
             release: RELEASE.to_owned(),
         }
-    }
-
-    /// False if others must not count on this node's data: it is damaged, or not yet all that the node once
-    /// confirmed.
-    pub(in crate::service) fn is_sound(&self) -> bool {
-        let has_everything = self.data.belonging().is_some() && self.suffrage.may_vote().is_ok();
-        has_everything && !self.soundness.is_damaged()
     }
 
     /// The fingerprint of member `id`; `None` if it does not answer, or runs a release that has none.
@@ -104,7 +98,7 @@ impl Service {
             return Some(self.fingerprint(at).await);
         }
         let body = serde_json::to_vec(&ManageRequest::Fingerprint { at }).ok()?.into();
-        let transport = &self.transport;
+        let transport = &self.node.transport;
         let asking = transport.call_as(Purpose::Forward, id, addr, "/manage", JSON, body, PATIENCE);
         match serde_json::from_slice(&asking.await.ok()?) {
             Ok(ManageResponse::Fingerprint(fingerprint)) => Some(fingerprint),
@@ -140,7 +134,7 @@ impl Service {
         let witnesses = told.iter().filter(|(_, it)| is_witness(it)).map(|(id, _)| *id).collect();
         let sound = told.into_iter().filter(|(_, it)| it.is_sound);
         let hashes = sound.filter_map(|(id, it)| Some((id, it.hash?))).collect();
-        self.soundness.comparisons.fetch_add(1, Ordering::Relaxed);
+        self.node.soundness.comparisons.fetch_add(1, Ordering::Relaxed);
         Some(Comparison { revision, hashes, witnesses, voters })
     }
 
@@ -149,7 +143,7 @@ impl Service {
     pub(super) async fn is_needed(&self, roster: &Roster) -> bool {
         let told = self.fingerprints(&roster.members_besides(self.node_id()), None).await;
         let present = told.keys().copied().chain([self.node_id()]).collect();
-        let purged = self.log.purged().map_or(0, |purged| purged.index);
+        let purged = self.node.log.purged().map_or(0, |purged| purged.index);
         let can_serve = |it: &Fingerprint| it.is_sound && it.log_end.is_none_or(|end| end >= purged);
         is_majority(&roster.voters, &present) && !told.values().any(can_serve)
     }

@@ -18,7 +18,7 @@ pub(super) async fn keep(service: Weak<Service>, mut view: watch::Receiver<View>
         // A node that joins knows nobody at first.
         if now != noted && !now.addrs.is_empty() {
             let Some(node) = service.upgrade() else { return };
-            let (data, roster) = (Arc::clone(&node.data), now.clone());
+            let (data, roster) = (Arc::clone(&node.node.data), now.clone());
             drop(node);
             match tasks::spawn_blocking(move || roster.store(&data)).await {
                 Ok(Ok(())) => noted = now,

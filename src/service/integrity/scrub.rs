@@ -33,7 +33,7 @@ const SPREAD: u64 = 8;
 /// so that a task which waits keeps nothing open. Ends when damage is certain.
 pub(super) async fn run(service: Weak<Service>, interval: Duration) {
     let Some(node) = service.upgrade() else { return };
-    let mut damage = node.store.watch_damage();
+    let mut damage = node.node.store.watch_damage();
     let mut pause = interval / PARTS * (1 + u32::try_from(node.node_id() % SPREAD).unwrap_or_default());
     drop(node);
     loop {
@@ -57,7 +57,7 @@ async fn read_all(service: &Weak<Service>, is_urgent: bool) -> Option<()> {
     let (mut read, begun) = (0, Instant::now());
     for part in [Part::State, Part::Log] {
         // Nothing stands in the place of a state that could not be opened.
-        if matches!(part, Part::State) && service.upgrade()?.store.is_void() {
+        if matches!(part, Part::State) && service.upgrade()?.node.store.is_void() {
             continue;
         }
         let mut reading = part.begin(service.upgrade()?.as_ref());
@@ -87,7 +87,7 @@ async fn read_all(service: &Weak<Service>, is_urgent: bool) -> Option<()> {
     let seconds = begun.elapsed().as_secs();
     if is_urgent {
         tracing::warn!(read, seconds, "a read has met damage, and another one of all files has not");
-    } else if !service.upgrade()?.store.is_void() {
+    } else if !service.upgrade()?.node.store.is_void() {
         tracing::info!(
             read,
             seconds,
@@ -107,8 +107,8 @@ enum Part {
 impl Part {
     fn begin(self, node: &Service) -> Reading {
         match self {
-            Self::State => Reading::of(&node.store.dir()),
-            Self::Log => Reading::of(&node.data.log()),
+            Self::State => Reading::of(&node.node.store.dir()),
+            Self::Log => Reading::of(&node.node.data.log()),
         }
     }
 
@@ -119,8 +119,8 @@ impl Part {
 
     fn note_damage(self, node: &Service, error: &StorageError) {
         match self {
-            Self::State => node.store.note_damage(error),
-            Self::Log => node.log.note_damage(error),
+            Self::State => node.node.store.note_damage(error),
+            Self::Log => node.node.log.note_damage(error),
         }
     }
 }
@@ -133,12 +133,12 @@ async fn go_on(
     mut reading: Reading,
     pace: u64,
 ) -> Option<(Reading, Result<Option<u64>, StorageError>)> {
-    let (runtime, service) = (service.upgrade()?.runtime.clone(), service.clone());
+    let (runtime, service) = (service.upgrade()?.node.runtime.clone(), service.clone());
     let working = runtime.spawn_blocking(move || {
         let (mut read, begun) = (0_u64, Instant::now());
         let outcome = reading.go_on(&mut |bytes| {
             let Some(node) = service.upgrade() else { return ControlFlow::Break(()) };
-            node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            node.node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
             drop(node);
             read += bytes;
             let due = Duration::from_millis(read.saturating_mul(1_000) / pace);

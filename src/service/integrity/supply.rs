@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use openraft::storage::Snapshot;
 
-use super::super::handle::Service;
-use super::super::view::RETRY_AFTER;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::snapshot_sender;
+use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;
+use crate::service::handle::Service;
 use crate::store::roster::Roster;
 use crate::{NodeId, tasks};
 
@@ -25,7 +25,7 @@ impl Service {
     /// True if this node's log leads from a snapshot of its own, or from its beginning, to the present. Reads the
     /// whole snapshot.
     pub(super) async fn has_ground(&self) -> bool {
-        let (store, purged) = (self.store.clone(), self.log.purged());
+        let (store, purged) = (self.node.store.clone(), self.node.log.purged());
         let looking = tasks::spawn_blocking(move || store.leads_on_from(purged));
         looking.await.unwrap_or(false)
     }
@@ -35,7 +35,7 @@ impl Service {
     /// # Errors
     /// The obstacle: nobody has one that helps, or can be reached.
     pub(super) async fn fetch_state(&self, roster: &Roster) -> Result<String, String> {
-        let past = self.log.purged().map_or(0, |purged| purged.index);
+        let past = self.node.log.purged().map_or(0, |purged| purged.index);
         let leader = self.readiness.leader();
         let mut members = roster.members_besides(self.node_id());
         // The leader has other things to do.
@@ -47,9 +47,16 @@ impl Service {
         }
         let mut refusals = Vec::new();
         for (id, addr) in members {
-            let kept = self.store.await_state();
-            let asking =
-                self.transport.call_as(Purpose::Forward, id, &addr, "/manage", JSON, body.clone(), LONGEST);
+            let kept = self.node.store.await_state();
+            let asking = self.node.transport.call_as(
+                Purpose::Forward,
+                id,
+                &addr,
+                "/manage",
+                JSON,
+                body.clone(),
+                LONGEST,
+            );
             let answer = asking.await;
             if let Some(name) = kept.take() {
                 tracing::info!(from = id, snapshot = name, "a sound state was sent to this node");
@@ -69,32 +76,34 @@ impl Service {
     ///
     /// # Errors
     /// When this node has no such state, or the member does not take it.
-    pub(in crate::service) async fn send_state(&self, to: NodeId, past: u64) -> Result<(), Error> {
-        let unavailable = |reason: String| Error::Unavailable { reason, retry_after: RETRY_AFTER };
-        if !self.is_sound() {
-            return Err(unavailable("its own data is damaged, or not complete".to_owned()));
+    pub(crate) async fn send_state(&self, to: NodeId, past: u64) -> Result<(), Error> {
+        if !self.node.is_sound() {
+            return Err(Error::unavailable("its own data is damaged, or not complete".to_owned()));
         }
-        let applied = self.store.applied_index().load(Ordering::Acquire);
+        let applied = self.node.store.applied_index().load(Ordering::Acquire);
         if applied < past {
-            return Err(unavailable(format!("it has applied the log up to {applied}, and {past} is needed")));
+            return Err(Error::unavailable(format!(
+                "it has applied the log up to {applied}, and {past} is needed"
+            )));
         }
         let view = self.view();
         let Some(addr) = view.membership.get_node(&to).map(|member| member.addr.clone()) else {
             return Err(Error::NotFound(format!("node {to} is no member")));
         };
-        let store = self.store.clone();
+        let store = self.node.store.clone();
         let copying = tasks::spawn_blocking(move || {
             let copy = store.copy()?;
             Ok::<_, crate::error::StorageError>((copy.files.meta()?, copy))
         });
-        let copied = copying.await.map_err(|error| unavailable(error.to_string()))?;
-        let (meta, copy) = copied.map_err(|error| unavailable(error.to_string()))?;
+        let copied = copying.await.map_err(|error| Error::unavailable(error.to_string()))?;
+        let (meta, copy) = copied.map_err(|error| Error::unavailable(error.to_string()))?;
         tracing::info!(to, log_id = ?meta.last_log_id, "sending the state to a member whose own is damaged");
         let snapshot = Snapshot { meta, snapshot: copy.files.clone() };
         let never = std::future::pending();
-        let pace = self.options.snapshot_pace;
-        let sending = snapshot_sender::send(&self.transport, to, &addr, view.vote, snapshot, pace, never);
+        let pace = Pace::of(&self.node.config);
+        let sending =
+            snapshot_sender::send(&self.node.transport, to, &addr, view.vote, snapshot, pace, never);
         // The member keeps it, and refuses to install it at once.
-        sending.await.map(|_| ()).map_err(|error| unavailable(error.to_string()))
+        sending.await.map(|_| ()).map_err(|error| Error::unavailable(error.to_string()))
     }
 }

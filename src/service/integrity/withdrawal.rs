@@ -62,15 +62,15 @@ impl Service {
     /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in the
     /// way, that is worth another try later.
     pub(super) async fn withdraw(&self, damage: &str) {
-        let soundness = &self.soundness;
+        let soundness = &self.node.soundness;
         if *soundness.rebuilds.borrow() {
             return;
         }
         let roster = Roster::of(&self.view().membership);
-        self.transport.withhold_snapshots();
+        self.node.transport.withhold_snapshots();
         let is_news = soundness.note_damage(damage);
         // Data that differs is another matter, for its node would tell what is wrong.
-        let is_legible = !self.store.is_void() && self.has_damaged_files();
+        let is_legible = !self.node.store.is_void() && self.has_damaged_files();
         let is_last = is_legible && (self.is_alone(&roster) || self.is_needed(&roster).await);
         let was_last = soundness.note_last(is_last);
         if !is_last && (is_news || was_last) {
@@ -79,8 +79,9 @@ impl Service {
             let _ = tokio::time::timeout(PATIENCE, self.end_watches()).await;
         }
         // Its log is whole. As long as nobody leads, the others may need what only that one has.
-        let may_lead = if is_last { !self.store.stands_still() } else { self.readiness.leader().is_none() };
-        self.suffrage.renounce(!may_lead);
+        let may_lead =
+            if is_last { !self.node.store.stands_still() } else { self.readiness.leader().is_none() };
+        self.node.suffrage.renounce(!may_lead);
         if !may_lead && self.is_leader() {
             match tokio::time::timeout(PATIENCE, self.transfer_here(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
@@ -89,7 +90,7 @@ impl Service {
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness.asks_again(self.options.compare_interval.unwrap_or_default()) {
+        if !soundness.asks_again(self.node.config.compare_interval.unwrap_or_default()) {
             return;
         }
         match self.prepare_to_mend(damage, &roster).await {
@@ -112,12 +113,12 @@ impl Service {
 
     /// True if files hold something else than what was written to them, rather than what others don't have.
     fn has_damaged_files(&self) -> bool {
-        self.store.damage().is_some() || self.store.tolerates_damage()
+        self.node.store.damage().is_some() || self.node.store.tolerates_damage()
     }
 
     /// True if the log must stay as it is, for the state may have to be made of it anew.
     pub(in crate::service) fn needs_its_log(&self) -> bool {
-        self.store.tolerates_damage() || self.soundness.has_withdrawn()
+        self.node.store.tolerates_damage() || self.node.soundness.has_withdrawn()
     }
 
     /// Says that the data is damaged, and goes on: nobody could serve in this node's place, and most of the
@@ -126,7 +127,7 @@ impl Service {
         let told = format!(
             "this node's data is damaged, and no other voter has all of it: {damage}; it serves what it can read, and {obstacle}. Stop all nodes and make one sound state of their folders (`kvorum recover`); if that fails, export what can be read (`kvorum export`), and restore a backup (`kvorum restore`)"
         );
-        if self.soundness.note_difference(Some(told.clone()), false) {
+        if self.node.soundness.note_difference(Some(told.clone()), false) {
             tracing::error!("{told}");
         }
     }
@@ -136,7 +137,7 @@ impl Service {
         if !roster.addrs.contains_key(&self.node_id()) {
             return Err("it is no member of the cluster any more, so stop it".to_owned());
         }
-        let mut note = Rebuilding::over(&self.data, Stage::Due, damage, unix_ms());
+        let mut note = Rebuilding::over(&self.node.data, Stage::Due, damage, unix_ms());
         refuse_if_in_vain(&note)?;
         // Changes that were applied wrongly are in this node's own snapshots too.
         let differs = !self.has_damaged_files();
@@ -146,7 +147,7 @@ impl Service {
             }
             note.snapshot = Some(self.fetch_state(roster).await?);
         }
-        let data = Arc::clone(&self.data);
+        let data = Arc::clone(&self.node.data);
         let noted =
             tasks::spawn_blocking(move || note.note(&data)).await.map_err(|_| "the node is stopping")?;
         noted.map_err(|error| format!("its folder can't be marked: {error}"))
