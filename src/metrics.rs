@@ -4,6 +4,7 @@
 //! somebody asks: the hot paths know nothing of exposition. All times are collected in
 //! [`Histogram`]s, for an average hides the one slow sync that costs an election.
 
+mod counter;
 mod histogram;
 mod process;
 
@@ -16,6 +17,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
+pub use counter::Counter;
 pub use histogram::{Buckets, Histogram};
 pub use process::resident_bytes;
 

@@ -37,6 +37,7 @@ use crate::origins::Origins;
 pub use crate::replica::StartError;
 use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
+use crate::service::consensus::Consensus;
 use crate::service::local::at_port;
 use crate::store::data_dir::{DataDir, claim_restored};
 use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
@@ -51,6 +52,7 @@ const FAILURE_CHECK: Duration = Duration::from_millis(200);
 /// A running node. Dropping it stops it without ceremony, as a crash would.
 pub struct Node {
     service: Arc<Service>,
+    consensus: Arc<Consensus>,
     raft: Raft,
     log: RocksLogStore,
     store: StateMachineStore,
@@ -89,7 +91,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));
-    let Replica { service, raft, log, store, inbound, inflight } = replica?;
+    let Replica { service, consensus, raft, log, store, inbound, inflight } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -150,7 +152,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     form::start(config, &service, runtime.handle());
     drop(inside);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime })
+    Ok(Node { service, consensus, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime })
 }
 
 impl Node {
@@ -177,12 +179,12 @@ impl Node {
     /// Tells the supervisor of this process when the node, which runs as `config` says, serves, and then how
     /// it is, for as long as it runs.
     pub fn report(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
-        report::run(self.service.clone(), config.etcd.is_some())
+        report::run(Arc::clone(&self.consensus), config.etcd.is_some())
     }
 
     /// Waits until the node was removed from its cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        form::removed(self.service.clone())
+        form::removed(Arc::clone(&self.consensus))
     }
 
     /// Waits until a part of the node has failed, which stops all of it being
@@ -221,13 +223,14 @@ impl Node {
     /// # Errors
     /// When the disk refuses the last writes; nothing acknowledged is lost by it.
     pub async fn stop(self) -> Result<(), StorageError> {
-        let Self { service, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime } = self;
+        let Self { service, consensus, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime } =
+            self;
         // While this node still answers: the successor may need its vote.
         if tokio::time::timeout(RESIGN_TIMEOUT, service.resign()).await.is_err() {
             tracing::info!("stopping without having handed leadership over in time");
         }
         // While others' appends still come, without which nobody learns what became of them.
-        service.finish_writes(FINISH_TIMEOUT).await;
+        consensus.finish_writes(FINISH_TIMEOUT).await;
         // Append streams last as long as a leader, and watches as long as their
         // clients like: they would hold the servers up.
         etcd.close();

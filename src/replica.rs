@@ -20,6 +20,7 @@ use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
+use crate::service::consensus::Consensus;
 pub use crate::service::local::Addrs;
 use crate::service::local::LocalNode;
 use crate::service::scans::Scans;
@@ -124,6 +125,8 @@ impl StartError {
 pub struct Replica {
     /// The door to everything that the node does.
     pub service: Arc<Service>,
+    /// Its part in consensus.
+    pub consensus: Arc<Consensus>,
     /// The Raft instance.
     pub raft: Raft,
     /// The log.
@@ -212,7 +215,7 @@ pub async fn start_replica(
     };
     let service = Service::start(node, Arc::clone(&inflight), signed_tokens, visits);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
-    Ok(Replica { service, raft, log, store, inbound, inflight })
+    Ok(Replica { consensus: Arc::clone(&service.consensus), service, raft, log, store, inbound, inflight })
 }
 
 /// Opens the state. One that is damaged, and could not be made anew, may stand still until the node is sent

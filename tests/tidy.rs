@@ -111,7 +111,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 const READ_IN_TURN: [&str; 1] = ["src/service"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 53] = [
+const STRAY_IMPLS: [&str; 52] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -151,7 +151,6 @@ const STRAY_IMPLS: [&str; 53] = [
     "src/service/logins.rs",
     "src/service/management.rs",
     "src/service/member_list.rs",
-    "src/service/probe.rs",
     "src/service/promotion.rs",
     "src/service/quota.rs",
     "src/service/report.rs",

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::config::{Config, Entrance, EtcdNode, Place, Plan};
+use crate::service::consensus::Consensus;
 use crate::service::{Gathering, Service};
 
 /// Pause between two rounds.
@@ -37,11 +38,11 @@ pub(super) fn start(config: &Config, service: &Arc<Service>, runtime: &Handle) {
     });
 }
 
-/// Waits until the node behind `service` was removed from its cluster.
-pub(super) async fn removed(service: Arc<Service>) {
+/// Waits until the node was removed from its cluster.
+pub(super) async fn removed(consensus: Arc<Consensus>) {
     let mut since = None;
     loop {
-        if !service.is_removed() {
+        if !consensus.is_removed() {
             since = None;
         } else if since.get_or_insert_with(Instant::now).elapsed() >= REMOVED_FOR {
             return;

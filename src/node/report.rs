@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::service::Service;
+use crate::service::consensus::Consensus;
 use crate::supervisor::{self, News};
 
 /// How long the supervisor waits for a node that does not serve yet. Without a majority none does, so that
@@ -14,15 +14,15 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Tells the supervisor when the node serves, and from then on how it is, as long as Raft answers.
 /// `finds_cluster` is true for a node that comes to a cluster without its operator.
-pub(super) async fn run(service: Arc<Service>, finds_cluster: bool) {
+pub(super) async fn run(consensus: Arc<Consensus>, finds_cluster: bool) {
     if !supervisor::is_there() {
         return;
     }
-    let _ = tokio::time::timeout(PATIENCE, supervisor::attend(served(&service, finds_cluster))).await;
+    let _ = tokio::time::timeout(PATIENCE, supervisor::attend(served(&consensus, finds_cluster))).await;
     loop {
-        let trouble = service.ready().await.err().map(|error| error.to_string());
+        let trouble = consensus.ready().await.err().map(|error| error.to_string());
         // Only Raft itself can answer this, so that nothing is heard of a node whose Raft hangs.
-        if service.is_initialized().await.is_ok() {
+        if consensus.node.is_initialized().await.is_ok() {
             supervisor::tell(News::Up(trouble.as_deref().unwrap_or("serving")));
         }
         tokio::time::sleep(supervisor::pause()).await;
@@ -31,10 +31,10 @@ pub(super) async fn run(service: Arc<Service>, finds_cluster: bool) {
 
 /// Waits until the node answers reads. For one whose operator has still to make or enlarge a cluster, nobody
 /// should wait: it may have to run before that.
-async fn served(service: &Service, finds_cluster: bool) {
+async fn served(consensus: &Consensus, finds_cluster: bool) {
     loop {
-        let has_cluster = finds_cluster || service.is_initialized().await.unwrap_or(false);
-        if !has_cluster || service.ready().await.is_ok() {
+        let has_cluster = finds_cluster || consensus.node.is_initialized().await.unwrap_or(false);
+        if !has_cluster || consensus.ready().await.is_ok() {
             return;
         }
         tokio::time::sleep(POLL).await;

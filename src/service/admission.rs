@@ -28,7 +28,7 @@ impl Service {
     ) -> Result<(), Error> {
         self.take_in_here(id, addr, votes, patience).await?;
         self.wait_caught_up(id).await?;
-        if votes && !coming_voters(&self.view().membership).contains(&id) {
+        if votes && !coming_voters(&self.consensus.view().membership).contains(&id) {
             self.promote_here(id, patience).await?;
         }
         Ok(())
@@ -46,7 +46,7 @@ impl Service {
         votes: bool,
     ) -> Result<Option<Introduction>, Error> {
         check_member(id, addr)?;
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let is_member = is_member_at(&membership, id, addr)?;
         // A learner that is to go on as it is need not answer.
         if is_member && (!votes || coming_voters(&membership).contains(&id)) {
@@ -66,7 +66,7 @@ impl Service {
         patience: Duration,
     ) -> Result<(), Error> {
         let Some(introduction) = self.examine(id, addr, votes).await? else { return Ok(()) };
-        let is_member = self.view().membership.get_node(&id).is_some();
+        let is_member = self.consensus.view().membership.get_node(&id).is_some();
         // A member that lost its folder is let in by `joining.rs`.
         if !is_member && introduction.cluster_id.is_none() {
             self.let_in(&introduction, addr).await?;
@@ -119,7 +119,7 @@ impl Service {
         // Beyond where the log ended when the node was let in, which it has to reach before it votes.
         let (wanted, _) = self.progress_of(id);
         loop {
-            self.require_leadership()?;
+            self.consensus.require_leadership()?;
             let (last, matched) = self.progress_of(id);
             let has_applied = self.node.store.applied_index().load(Ordering::Acquire) > 0;
             if has_applied && matched >= wanted && lacks_little(matched, last) {

@@ -88,7 +88,7 @@ struct Turn {
 impl Turn {
     /// `None` if the node belongs to no cluster.
     fn of(service: &Service) -> Option<Self> {
-        let (view, node) = (service.view(), service.node_id());
+        let (view, node) = (service.consensus.view(), service.node_id());
         let is_member = view.membership.get_node(&node).is_some();
         Some(Self {
             node,

@@ -432,7 +432,7 @@ impl Caller {
             return match self.knows_token(shown) {
                 Some(_) => Ok(()),
                 // Up to where the leader is, and not to the index that the client names.
-                None => self.service.wait_for(Consistency::Linearizable, deadline).await,
+                None => self.service.consensus.wait_for(Consistency::Linearizable, deadline).await,
             };
         }
         if let Some((name, password)) = &shown.login {
@@ -454,7 +454,7 @@ impl Caller {
         match service.verify_password(name, password, deadline).await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
-                service.wait_for(Consistency::Linearizable, deadline).await?;
+                service.consensus.wait_for(Consistency::Linearizable, deadline).await?;
                 if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
                     return Err(refusal.into());
                 }
@@ -550,7 +550,7 @@ impl Caller {
         {
             place = Some(self.enter(calls, &author)?);
         }
-        self.service.wait_for(consistency, deadline).await?;
+        self.service.consensus.wait_for(consistency, deadline).await?;
         // Authentication may have been off as far as this node knew.
         let author = self.ask_until(deadline, request).await?;
         let place = match place {
@@ -585,7 +585,7 @@ impl Caller {
         if consistency != Consistency::Local {
             self.ask_early(deadline, request).await?;
         }
-        self.service.wait_for(consistency, deadline).await?;
+        self.service.consensus.wait_for(consistency, deadline).await?;
         // Authentication may have been off as far as this node knew.
         self.ask_until(deadline, request).await.map(drop)
     }

@@ -84,7 +84,7 @@ impl Service {
     /// Says whether the members know this node by its card, and has them know it if not.
     async fn keep_own_card(&self) -> bool {
         let id = self.node_id();
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let Some(member) = membership.get_node(&id).filter(|_| self.is_member()) else { return false };
         let own = self.own_card(&member.addr);
         if self.member_cards().get(&id) == own.as_ref() {
@@ -102,7 +102,7 @@ impl Service {
     async fn change_card(&self, change: MemberChange) {
         // It takes no client's place among the writes.
         let proposal = Command::of(Write::Member(change)).encode();
-        if let Err(error) = self.commit_by(&proposal, self.node.deadline()).await {
+        if let Err(error) = self.consensus.commit(&proposal, self.node.deadline()).await {
             tracing::debug!(%error, "the card of a member is not changed yet; it is tried again");
         }
     }
@@ -110,7 +110,7 @@ impl Service {
     /// Takes members in that are awaited and run by now, as the leader, and clears the cards of those that
     /// are gone. `told` are the obstacles that the log knows of.
     async fn look_for_awaited(&self, told: &mut BTreeMap<NodeId, String>) {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let cards = self.member_cards();
         told.retain(|id, _| cards.contains_key(id));
         for (id, card) in cards {
@@ -190,7 +190,7 @@ impl Caller {
     /// The card of an awaited member.
     fn awaited(&self, id: NodeId) -> Result<MemberCard, Error> {
         // One that has come may not have written its own yet.
-        let has_come = self.service.view().membership.get_node(&id).is_some();
+        let has_come = self.service.consensus.view().membership.get_node(&id).is_some();
         let card = self.service.member_cards().remove(&id);
         let card = card.filter(|card| card.will_vote.is_some() && !has_come);
         card.ok_or_else(|| Error::NotFound(format!("node {id} is not awaited")))

@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
 
+use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, ServerState};
 use tokio::time::Instant;
 
+use super::consensus::wait_to_retry;
 use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
 use super::view::leader_of;
-use super::writes::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{CallError, Purpose};
@@ -105,7 +105,7 @@ impl Service {
         // So that the next call finds a leader, and a majority knows who the members are: the
         // others, which were only invited, could do nothing if this node lost its folder now.
         // Without a majority the cluster is initialized all the same.
-        let (mut view, mut applied) = (self.view.clone(), self.node.store.watch_applied());
+        let (mut view, mut applied) = (self.consensus.view.clone(), self.node.store.watch_applied());
         let settled = async {
             let _ = view.wait_for(|view| view.leader.is_some()).await;
             // The leader's first entry, which comes after the one that names the members.
@@ -263,7 +263,7 @@ impl Service {
         let mut deadline = Instant::now() + patience;
         let end = Instant::now() + 2 * self.longest_change();
         let mut may_be_done = false;
-        let mut view = self.view.clone();
+        let mut view = self.consensus.view.clone();
         loop {
             let begun = Instant::now();
             let leader = view.borrow_and_update().leader_addr();
@@ -358,7 +358,7 @@ impl Service {
         if let ManageRequest::SendState { to, past } = request {
             return self.send_state(to, past).await.map(|()| ManageResponse::Done);
         }
-        self.require_leadership()?;
+        self.consensus.require_leadership()?;
         if let ManageRequest::Replication = request {
             return Ok(self.replication());
         }
@@ -402,14 +402,6 @@ impl Service {
         Ok(ManageResponse::Done)
     }
 
-    pub(super) fn require_leadership(&self) -> Result<(), Error> {
-        let view = self.view.borrow();
-        if view.state == ServerState::Leader {
-            return Ok(());
-        }
-        Err(Error::NotLeader { node: self.node_id(), leader: view.leader_addr() })
-    }
-
     /// The leader's last log index and how far node `id` matches it.
     pub(super) fn progress_of(&self, id: NodeId) -> (Option<u64>, Option<u64>) {
         let metrics = self.node.metrics();
@@ -439,7 +431,7 @@ impl Service {
     /// Sees to it that the cluster can go on with these voters, and that this node can leave if it is none
     /// of them.
     async fn prepare_for(&self, voters: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let unknown: Vec<_> = voters.iter().filter(|id| membership.get_node(id).is_none()).collect();
         if !unknown.is_empty() {
             return Err(Error::Invalid(format!(
@@ -459,7 +451,7 @@ impl Service {
     /// new leader's: the caller carries it there.
     async fn hand_over_before_leaving(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
         let staying: BTreeSet<_> =
-            self.view().membership.voter_ids().filter(|id| voters.contains(id)).collect();
+            self.consensus.view().membership.voter_ids().filter(|id| voters.contains(id)).collect();
         if staying.is_empty() {
             // None of today's voters stays. Raft's joint change lets this leader
             // finish and then step down.
@@ -467,7 +459,7 @@ impl Service {
         }
         let successor = self.successor_among(&staying).await?;
         self.transfer_here(Some(successor)).await?;
-        Err(Error::NotLeader { node: self.node_id(), leader: self.view().leader_addr() })
+        Err(Error::NotLeader { node: self.node_id(), leader: self.consensus.view().leader_addr() })
     }
 
     async fn require_reachable_majority(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
@@ -485,7 +477,7 @@ impl Service {
     }
 
     pub(super) async fn promote_here(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let mut voters = coming_voters(&membership);
         if voters.contains(&id) {
             return Err(Error::Invalid(format!("node {id} is a voter already")));
@@ -529,7 +521,7 @@ impl Service {
         force: bool,
         patience: Duration,
     ) -> Result<(), Error> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         if membership.get_node(&id).is_none() {
             return Err(Error::NotFound(format!("node {id} is not a member")));
         }

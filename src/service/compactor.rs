@@ -16,7 +16,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::counters::RequestCounters;
 use super::handle::Service;
 use super::view::View;
 use crate::access::Author;
@@ -111,20 +110,20 @@ impl Service {
             let reason = format!("nothing is compacted: the alarm {alarm} is raised");
             return Err(ForwardError::Unavailable(reason));
         }
-        self.read_index.get_as_leader().await?;
+        self.consensus.read_index.get_as_leader().await?;
         // It needs a right once callers are asked who they are. Members of an older release know no
         // author, and no users.
         let has_authors = self.node.feature_level() >= NAMED_LEVEL;
         let author = if has_authors { Author::Operator } else { Author::Anyone };
         let command = Command::of(Write::Compact { revision }).by(author);
         let deadline = self.node.deadline();
-        let outcome = self.propose(command.encode(), deadline).await?;
+        let outcome = self.consensus.propose(command.encode(), deadline).await?;
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             // A client may have been faster.
             let is_done = matches!(rejection, Rejection::Compacted { .. });
             return if is_done { Ok(()) } else { Err(ForwardError::Unavailable(rejection.to_string())) };
         }
-        RequestCounters::add(&self.counters.auto_compactions);
+        self.counters.auto_compactions.increment();
         tracing::info!(revision, "compacted the history before this revision");
         Ok(())
     }

@@ -1,28 +1,22 @@
 //! Counts of what a node was asked for.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 use crate::error::Error;
-use crate::metrics::Histogram;
+use crate::metrics::{Counter, Histogram};
 
 /// Counts of what was asked for; they only go up.
 #[derive(Debug, Default)]
 pub(super) struct RequestCounters {
-    pub(super) writes: AtomicU64,
-    pub(super) writes_forwarded: AtomicU64,
+    pub(super) writes: Counter,
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
-    pub(super) reads_linearizable: AtomicU64,
-    pub(super) reads_local: AtomicU64,
-    pub(super) read_index_rounds: AtomicU64,
-    pub(super) txns: AtomicU64,
-    pub(super) lease_renewals: AtomicU64,
-    pub(super) leases_expired: AtomicU64,
-    pub(super) leader_changes: AtomicU64,
-    pub(super) auto_compactions: AtomicU64,
+    pub(super) txns: Counter,
+    pub(super) lease_renewals: Counter,
+    pub(super) leases_expired: Counter,
+    pub(super) auto_compactions: Counter,
 }
 
 /// How many writes failed, by the stable code of their error.
@@ -57,15 +51,7 @@ const TROUBLES: [&str; 6] =
 impl RequestCounters {
     /// Counts a write that was refused before it began.
     pub(super) fn refuse_write(&self, refusal: &Error) {
-        Self::add(&self.writes);
+        self.writes.increment();
         self.write_failures.add(refusal);
-    }
-
-    pub(super) fn add(counter: &AtomicU64) {
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(super) fn add_many(counter: &AtomicU64, count: usize) {
-        counter.fetch_add(count as u64, Ordering::Relaxed);
     }
 }

@@ -39,7 +39,7 @@ impl Service {
         // Meanwhile nobody joins who would not be asked: here by the lock, through another
         // leader by the term.
         let Ok(_no_other_change) = self.members.try_lock() else { return };
-        let view = self.view();
+        let view = self.consensus.view();
         if view.state != ServerState::Leader {
             return;
         }
@@ -54,7 +54,7 @@ impl Service {
         }
         // It takes no client's place among the writes.
         let raising = Command::of(Write::FeatureLevel { term, level }).encode();
-        match self.commit_by(&raising, self.node.deadline()).await {
+        match self.consensus.commit(&raising, self.node.deadline()).await {
             Ok(_) => tracing::info!(level, "all members run a release that understands this feature level"),
             Err(error) => tracing::debug!(%error, "the feature level is not raised yet"),
         }

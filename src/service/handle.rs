@@ -4,34 +4,32 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
-use openraft::ServerState;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use super::archivist::progress::Progress;
 use super::candidacy::Candidacy;
 use super::client_addrs::ClientAddrs;
+use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::heat::Heat;
 use super::load::Load;
 use super::local::LocalNode;
 use super::moments::Moments;
 use super::passwords::Passwords;
-use super::read_index::ReadIndex;
-use super::readiness::Readiness;
+use super::readiness::Contact;
 use super::renewals::Renewals;
 use super::retention::Retention;
 use super::signed_tokens::SignedTokens;
 use super::surveys::Surveys;
-use super::view::View;
-use super::write_places::WritePlaces;
-use super::write_queue::WriteQueue;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
 use crate::error::Error;
 use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
+use crate::openraft_network::forward::{ForwardRequest, ForwardResponse};
+use crate::openraft_network::inbound::Sender;
 use crate::store::Allowance;
 use crate::store::data_dir::ClusterId;
 use crate::visits::Visits;
@@ -43,6 +41,7 @@ const MAX_TOKEN_BYTES: usize = 256;
 /// The node's service.
 pub struct Service {
     pub(super) node: Arc<LocalNode>,
+    pub(crate) consensus: Arc<Consensus>,
     /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
     pub(super) signed_tokens: Option<SignedTokens>,
     /// Users' limits and the access log, if there are any.
@@ -50,23 +49,12 @@ pub struct Service {
     pub(super) retention: Retention,
     pub(super) allowance: Arc<Allowance>,
     pub(super) inflight: Arc<InflightBytes>,
-    pub(super) view: watch::Receiver<View>,
-    /// The way of writes into the log while this node leads.
-    pub(super) proposer: WriteQueue,
-    /// Their way to the leader while it does not.
-    pub(super) forwarder: WriteQueue,
-    pub(super) read_index: ReadIndex,
-    pub(super) readiness: Readiness,
     pub(super) renewals: Renewals,
     pub(super) watch: WatchHub,
     /// The load that callers bring.
     pub(super) load: Load,
     /// The keys that it is for.
     pub(super) heat: Heat,
-    /// Writes that came through this node.
-    pub(super) waiting_writes: WritePlaces,
-    /// Writes that other nodes have handed to this one, apart so that neither takes the places of the other.
-    pub(super) forwarded_writes: WritePlaces,
     pub(super) passwords: Passwords,
     /// The token of whoever operates this node's machine.
     pub(super) operator_token: OnceLock<String>,
@@ -156,15 +144,6 @@ impl Service {
         Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
     }
 
-    pub(super) fn view(&self) -> View {
-        self.view.borrow().clone()
-    }
-
-    /// True if this node leads, as far as it knows without asking anyone.
-    pub fn is_leader(&self) -> bool {
-        self.view.borrow().state == ServerState::Leader
-    }
-
     /// The cluster that this node belongs to, 16 hexadecimal digits.
     pub fn cluster_id(&self) -> Option<String> {
         self.node.cluster_id()
@@ -204,5 +183,38 @@ impl Service {
     /// When Raft has stopped.
     pub async fn is_initialized(&self) -> Result<bool, Error> {
         self.node.is_initialized().await
+    }
+
+    /// True if this node leads, as far as it knows without asking anyone.
+    pub fn is_leader(&self) -> bool {
+        self.consensus.is_leader()
+    }
+
+    /// True if this node is a member without a vote.
+    pub fn is_learner(&self) -> bool {
+        self.consensus.is_learner()
+    }
+
+    /// Whether a leader is confirmed, as far as this node knows.
+    pub fn has_leader(&self) -> bool {
+        self.consensus.has_leader()
+    }
+
+    /// Returns if the node is ready, which is to say that it would answer a linearizable read now.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] with the reason when it would not.
+    pub async fn ready(&self) -> Result<(), Error> {
+        self.consensus.ready().await
+    }
+
+    /// Waits until this node's contact to its cluster has been as bad as `limit` for some time.
+    pub fn lost(&self, limit: Contact) -> impl Future<Output = ()> + Send + use<> {
+        self.consensus.lost(limit)
+    }
+
+    /// Carries out what a peer forwarded. Never forwards again.
+    pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
+        self.consensus.handle_forwarded(sender, request).await
     }
 }

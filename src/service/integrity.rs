@@ -49,10 +49,10 @@ const COPY_RETRY: Duration = Duration::from_secs(60);
 /// Begins what the options ask for.
 pub(super) fn start(owner: &Arc<Service>) {
     let service = Arc::downgrade(owner);
-    owner.node.runtime.spawn(give_up_copy(service.clone(), owner.view.clone()));
+    owner.node.runtime.spawn(give_up_copy(service.clone(), owner.consensus.view.clone()));
     if let Some(interval) = owner.node.config.compare_interval {
-        owner.node.runtime.spawn(run(service.clone(), interval, owner.view.clone()));
-        owner.node.runtime.spawn(roster::keep(service.clone(), owner.view.clone()));
+        owner.node.runtime.spawn(run(service.clone(), interval, owner.consensus.view.clone()));
+        owner.node.runtime.spawn(roster::keep(service.clone(), owner.consensus.view.clone()));
     }
     if let Some(interval) = owner.node.config.scrub_interval {
         owner.node.runtime.spawn(scrub::run(service.clone(), interval));

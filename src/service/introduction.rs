@@ -200,7 +200,7 @@ impl Service {
             // Where users have to say who they are, strangers are told no addresses.
             roster: belonging
                 .filter(|_| secret.is_some() || !self.node.store.rules().is_enabled())
-                .map(|_| Roster::of(&self.view().membership)),
+                .map(|_| Roster::of(&self.consensus.view().membership)),
             plan: self
                 .node
                 .config
@@ -227,8 +227,8 @@ impl Service {
         Some(Holding {
             log_end: index(self.node.log.end()),
             applied: self.node.store.applied_index().load(Ordering::Acquire),
-            members: index(*self.view().membership.log_id()),
-            leader: self.readiness.leader(),
+            members: index(*self.consensus.view().membership.log_id()),
+            leader: self.consensus.readiness.leader(),
         })
     }
 
@@ -273,7 +273,7 @@ impl Service {
 
     /// Asks a member who it is, where the membership says that it is.
     pub(super) async fn probe_member(&self, id: NodeId) -> Result<Introduction, CallError> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let addr = membership.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default();
         self.probe(id, &addr).await
     }

@@ -37,7 +37,7 @@ pub(super) async fn run(service: Weak<Service>, transport: Transport, mut view: 
             _ = view.wait_for(|_| false) => return,
         };
         let Some(service) = service.upgrade() else { return };
-        let membership = service.view().membership;
+        let membership = service.consensus.view().membership;
         for id in strangers.into_iter().filter(|_| service.is_leader()) {
             let Some(member) = membership.get_node(&id) else { continue };
             match service.let_back_in(id, &member.addr).await {
@@ -78,9 +78,10 @@ impl Service {
     /// Lets the node at `addr`, whose folder was empty when it introduced itself as `known`,
     /// take part in this node's cluster.
     pub(super) async fn let_in(&self, known: &Introduction, addr: &str) -> Result<(), Error> {
-        let not_leader = || Error::NotLeader { node: self.node_id(), leader: self.view().leader_addr() };
+        let not_leader =
+            || Error::NotLeader { node: self.node_id(), leader: self.consensus.view().leader_addr() };
         // After the introduction, so that an earlier run of the node can't have had a part in it.
-        self.read_index.get_as_leader().await.map_err(|error| match error {
+        self.consensus.read_index.get_as_leader().await.map_err(|error| match error {
             ForwardError::NotLeader { .. } | ForwardError::NotMember => not_leader(),
             ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => Error::unavailable(reason),
         })?;

@@ -1,17 +1,10 @@
 //! Reads: confirm first if the caller wants the latest, then read the local state.
 
-use std::sync::atomic::Ordering;
-
 use super::caller::Caller;
 use super::consistency::Consistency;
-use super::counters::RequestCounters;
-use super::handle::Service;
 use crate::access::Request;
-use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::mutants::Mutant;
 use crate::mvcc::{Lookup, Meter, Page, RangeQuery, Readable, Store};
-use crate::openraft_network::forward::ForwardError;
 
 impl Caller {
     /// Reads one key, now or at the revision `at`.
@@ -66,57 +59,5 @@ impl Caller {
             self.service.node.store.note_damage(damage);
         }
         Ok(readable)
-    }
-}
-
-impl Service {
-    /// Waits until the local state is as recent as `consistency` demands.
-    pub(super) async fn wait_for(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        match consistency {
-            Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
-            Consistency::Local => {
-                RequestCounters::add(&self.counters.reads_local);
-                self.readiness.refuse_if_removed()
-            }
-            Consistency::Linearizable | Consistency::Lease => {
-                RequestCounters::add(&self.counters.reads_linearizable);
-                // Confirming has no effect, so an attempt whose fate is unknown
-                // may be repeated, unlike a write's.
-                let confirm = || async {
-                    self.read_index.get().await.map_err(|error| match error {
-                        ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
-                        other @ (ForwardError::NotLeader { .. }
-                        | ForwardError::NotMember
-                        | ForwardError::Unavailable(_)) => other,
-                    })
-                };
-                let confirmed = tokio::time::timeout_at(deadline.at, self.on_leader(deadline, confirm)).await;
-                let index = confirmed.unwrap_or_else(|_| Err(self.too_late(deadline)))?;
-                self.wait_applied(index, deadline).await
-            }
-        }
-    }
-
-    /// Waits until this node has applied the log entry at `index`.
-    pub(super) async fn wait_applied(&self, index: u64, deadline: Deadline) -> Result<(), Error> {
-        let applied = self.node.store.applied_index();
-        if applied.load(Ordering::Acquire) >= index {
-            return Ok(());
-        }
-        let mut progress = self.node.store.watch_applied();
-        let reached = progress.wait_for(|applied| *applied >= index);
-        match tokio::time::timeout_at(deadline.at, reached).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(self.node.state_machine_stopped()),
-            Err(_) => Err(self.too_late(deadline)),
-        }
-    }
-
-    /// The answer to a read whose time is up: with the reason, if this node is known to serve none.
-    fn too_late(&self, deadline: Deadline) -> Error {
-        match self.readiness.trouble() {
-            Some(reason) => Error::unavailable(reason),
-            None => Error::ReadTimeout(deadline.patience),
-        }
     }
 }

@@ -12,11 +12,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::caller::Caller;
+use super::consensus::RETRY_PAUSE;
 use super::consistency::Consistency;
-use super::counters::RequestCounters;
 use super::handle::Service;
 use super::renewals::{LeaseRenewed, Renew, Renewed};
-use super::writes::RETRY_PAUSE;
 use crate::access::Request;
 use crate::command::{Command, Outcome, OutcomeResult, Write};
 use crate::error::Error;
@@ -248,11 +247,11 @@ impl Renew for RenewByConsensus {
         let proposal = Command::of(Write::LeaseRenew { ids }).encode();
         let deadline = service.node.deadline();
         loop {
-            match service.commit_by(&proposal, deadline).await {
+            match service.consensus.commit(&proposal, deadline).await {
                 Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
                     if ttls.len() == asked =>
                 {
-                    RequestCounters::add_many(&service.counters.lease_renewals, asked);
+                    service.counters.lease_renewals.add(asked);
                     return Ok(Renewed { revision, ttls });
                 }
                 Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {

@@ -13,7 +13,6 @@ use openraft::ServerState;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::counters::RequestCounters;
 use super::handle::Service;
 use super::lease_clock::{LeaseClock, Step};
 use super::view::View;
@@ -247,8 +246,8 @@ impl Leader for Arc<Service> {
             return Ok(());
         }
         let deadline = self.node.deadline();
-        let index = self.read_index.get_as_leader().await?;
-        let applied = self.wait_applied(index, deadline).await;
+        let index = self.consensus.read_index.get_as_leader().await?;
+        let applied = self.consensus.wait_applied(index, deadline).await;
         applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
     }
 
@@ -262,10 +261,10 @@ impl Leader for Arc<Service> {
         let command = Command::of(Write::LeaseTick { term, clock, expired });
         let deadline = self.node.deadline();
         let outcome = if Mutant::DeposedLessor.is_awake() {
-            let committed = self.commit_by(&command.encode(), deadline).await;
+            let committed = self.consensus.commit(&command.encode(), deadline).await;
             committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
         } else {
-            self.propose(command.encode(), deadline).await?
+            self.consensus.propose(command.encode(), deadline).await?
         };
         if let OutcomeResult::Rejected(rejection) = outcome.result {
             return Err(ForwardError::Unavailable(rejection.to_string()));
@@ -274,7 +273,7 @@ impl Leader for Arc<Service> {
     }
 
     fn count_expired(&self, count: usize) {
-        RequestCounters::add_many(&self.counters.leases_expired, count);
+        self.counters.leases_expired.add(count);
     }
 }
 

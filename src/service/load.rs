@@ -5,12 +5,12 @@
 //!
 //! 1. Each kind of calls has places that no other kind can take, and a caller who has most of them gets no
 //!    more ([`places`]).
-//! 2. A write that would be answered after its caller has gone is refused at once ([`pace`]).
+//! 2. A write that would be answered after its caller has gone is refused at once (`pace`).
 //! 3. Callers take turns where few are served at a time ([`Line`]).
 //! 4. The configuration may say how often somebody calls ([`rates`]).
 
 mod line;
-mod pace;
+pub(super) mod pace;
 mod places;
 mod rates;
 
@@ -23,7 +23,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) use self::line::{Line, Turn};
-use self::pace::Pace;
 pub(super) use self::places::Place;
 use self::places::{NoPlace, Places};
 use self::rates::{Rates, TooFast};
@@ -86,7 +85,6 @@ pub(super) struct Load {
     node: NodeId,
     bytes: SharedBytes,
     places: Places,
-    pace: Pace,
     rates: Rates,
     refused: [[AtomicU64; Reason::ALL.len()]; CallKind::ALL.len()],
 }
@@ -104,7 +102,6 @@ impl Load {
             node,
             bytes: SharedBytes::new(inflight),
             places: Places::new(max_calls),
-            pace: Pace::new(now),
             rates: Rates::new(limits, now),
             refused: Default::default(),
         }
@@ -150,17 +147,6 @@ impl Load {
     /// The place of a call that goes on with what another one has begun, and must not break off.
     pub(super) fn go_on(&self, calls: CallKind) -> Place<'_> {
         self.places.take_anyhow(calls).0
-    }
-
-    /// Counts writes that were answered.
-    pub(super) fn count_answered(&self, writes: usize) {
-        self.pace.count(writes);
-    }
-
-    /// How long a write waits that comes now, with `ahead` others before it; `None` if nobody can tell.
-    /// `leaders` is how many leaders there have been.
-    pub(super) fn expected(&self, ahead: usize, leaders: u64) -> Option<Duration> {
-        self.pace.expected(ahead, leaders, Instant::now())
     }
 
     /// The refusal of a write that would wait as long as `expected`, by a caller who has no more `patience`.

@@ -111,7 +111,7 @@ impl LocalNode {
     ///
     /// # Errors
     /// When Raft has stopped.
-    pub(super) async fn is_initialized(&self) -> Result<bool, Error> {
+    pub(crate) async fn is_initialized(&self) -> Result<bool, Error> {
         let initialized = self.raft.is_initialized().await;
         initialized.map_err(|fatal| self.internal(fatal))
     }

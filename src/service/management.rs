@@ -37,7 +37,7 @@ impl Service {
         if is_asked || self.is_leader() {
             return Ok(());
         }
-        self.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
+        self.consensus.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
     }
 }
 

@@ -54,7 +54,7 @@ impl Caller {
     /// When no leader confirms in time.
     pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
         self.look(Request::Look, consistency, self.deadline()).await?;
-        let membership = self.service.view().membership;
+        let membership = self.service.consensus.view().membership;
         self.service.hear_of(&membership).await;
         let mut members = self.service.known_members();
         members.extend(self.service.awaited_members());
@@ -66,7 +66,7 @@ impl Caller {
 impl Service {
     /// All members in the order of their ids, as far as this node has heard of them.
     pub(super) fn known_members(&self) -> Vec<ClusterMember> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
         let mut cards = self.member_cards();
         let listed = membership.nodes().map(|(id, member)| {
@@ -86,7 +86,7 @@ impl Service {
 
     /// The members that are to come.
     fn awaited_members(&self) -> Vec<ClusterMember> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let is_there = |id, addr: &str| {
             membership.get_node(&id).is_some() || membership.nodes().any(|(_, member)| member.addr == addr)
         };
@@ -101,7 +101,7 @@ impl Service {
     /// The URLs at which clients reach the members over HTTP, without waiting for anybody. Members that
     /// were never heard of are taken to be configured as this node is, and asked for the next time.
     pub fn http_urls(self: &Arc<Self>) -> Vec<String> {
-        let view = self.view();
+        let view = self.consensus.view();
         let own = self.node.addrs.http.to_string();
         let has_one_port = at_port_of(&self.node.addrs.advertise, &own) == self.node.addrs.advertise;
         let mut is_new = false;

@@ -46,7 +46,7 @@ impl Service {
     /// Asks for a vote if this is a learner that has everything, and for no more once it has one.
     async fn ask_for_vote(&self) -> Result<(), Error> {
         let id = self.node_id();
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let applied = self.node.store.applied_index().load(Ordering::Acquire);
         // A membership that is not committed may be taken back.
         let is_settled = membership.log_id().is_some_and(|set| set.index <= applied);

@@ -51,7 +51,7 @@ impl Service {
         let counting = Command::of(Write::Quota(QuotaChange::Count { prefix, from }));
         let deadline = self.node.deadline();
         // Not among clients' writes, which may take all places.
-        match self.propose(counting.encode(), deadline).await {
+        match self.consensus.propose(counting.encode(), deadline).await {
             Ok(outcome) => outcome.result == OutcomeResult::Nothing,
             Err(error) => {
                 tracing::debug!(%error, "the keys of a quota are not counted yet; it is tried again");
@@ -89,7 +89,7 @@ impl Service {
             return Ok(());
         }
         // As under an alarm: a node that lags could refuse what has room meanwhile.
-        if self.wait_for(Consistency::Linearizable, deadline).await.is_err() {
+        if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
             return Ok(());
         }
         match refusal() {

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::counters::RequestCounters;
+use super::consensus::counters::ConsensusCounters;
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::leadership::{Leadership, Unconfirmed};
 use super::view::View;
@@ -49,7 +49,7 @@ struct Queue {
 
 /// Confirms reads; clones share it.
 #[derive(Clone)]
-pub(super) struct ReadIndex {
+pub(crate) struct ReadIndex {
     inner: Arc<Inner>,
 }
 
@@ -62,7 +62,7 @@ struct Inner {
     deadline: Duration,
     /// How long ago a majority may have followed this node.
     lately: Duration,
-    counters: Arc<RequestCounters>,
+    counters: Arc<ConsensusCounters>,
     /// Confirmations for this node's own readers, through the leader if need be.
     own: Mutex<Queue>,
     /// Confirmations that this node gives as the leader.
@@ -77,7 +77,7 @@ impl ReadIndex {
         runtime: Handle,
         deadline: Duration,
         heartbeat_interval: Duration,
-        counters: Arc<RequestCounters>,
+        counters: Arc<ConsensusCounters>,
     ) -> Self {
         let inner = Inner {
             raft,
@@ -141,7 +141,7 @@ impl ReadIndex {
                 }
                 std::mem::take(&mut queue.waiting)
             };
-            RequestCounters::add(&self.inner.counters.read_index_rounds);
+            self.inner.counters.read_index_rounds.increment();
             let answer = match which {
                 Which::Own => self.ask_leader().await,
                 Which::Led => self.confirm().await,

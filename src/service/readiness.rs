@@ -60,7 +60,7 @@ struct Look {
 
 /// The finding of the latest look; clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Readiness {
+pub(crate) struct Readiness {
     node: NodeId,
     looks: watch::Receiver<Look>,
     /// Apart from the looks, for it changes rarely and very many streams wait for it.

@@ -71,7 +71,7 @@ impl Service {
         json!({
             "id": metrics.id,
             "current_term": metrics.current_term,
-            "current_leader": self.readiness.leader(),
+            "current_leader": self.consensus.readiness.leader(),
             "state": format!("{:?}", metrics.state),
             "vote": metrics.vote,
             "last_log_index": metrics.last_log_index,
@@ -92,7 +92,7 @@ impl Service {
         let metrics = self.node.metrics();
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
         let requests = &self.counters;
-        let waiting_writes = self.waiting_writes.taken() + self.forwarded_writes.taken();
+        let waiting_writes = self.consensus.backlog.len();
         let state_bytes = self.node.store.store().disk_bytes();
         let space = &self.node.space;
         let room = space.room().free.saturating_sub(space.reserve());
@@ -104,10 +104,10 @@ impl Service {
         };
         Vitals {
             node_id: metrics.id,
-            has_leader: self.readiness.leader().is_some(),
+            has_leader: self.consensus.readiness.leader().is_some(),
             is_leader: metrics.state == ServerState::Leader,
             is_learner: self.is_learner(),
-            leader_changes: requests.leader_changes.load(Ordering::Relaxed),
+            leader_changes: self.consensus.counters.leader_changes.get(),
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),
             waiting_writes,
@@ -148,7 +148,7 @@ impl Service {
         out.gauge("node_id", "Id of this node", metrics.id);
         out.gauge("raft_term", "Current term", metrics.current_term);
         out.gauge("raft_is_leader", "Whether this node leads (0 or 1)", is_leader);
-        let leader = self.readiness.leader();
+        let leader = self.consensus.readiness.leader();
         out.gauge(
             "raft_has_leader",
             "Whether a leader is confirmed that this node hears (0 or 1)",
@@ -158,9 +158,9 @@ impl Service {
         out.gauge(
             "ready",
             "Whether this node would answer a linearizable read now (0 or 1)",
-            u64::from(self.trouble().is_none()),
+            u64::from(self.consensus.trouble().is_none()),
         );
-        let changes = self.counters.leader_changes.load(Ordering::Relaxed);
+        let changes = self.consensus.counters.leader_changes.get();
         out.counter("raft_leader_changes", "Leaders that this node saw begin", changes);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
         out.gauge("raft_last_log_index", "Index of the last log entry", metrics.last_log_index.unwrap_or(0));
@@ -231,7 +231,7 @@ impl Service {
         out.counter(
             "auto_compactions",
             "Compactions that this node made by itself as the leader",
-            get(&self.counters.auto_compactions),
+            self.counters.auto_compactions.get(),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
@@ -273,26 +273,37 @@ impl Service {
     }
 
     fn request_figures(&self, out: &mut Figures) {
-        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let requests = &self.counters;
-        out.counter("writes", "Writes asked of this node", get(&requests.writes));
-        out.counter("writes_forwarded", "Writes carried to the leader", get(&requests.writes_forwarded));
+        out.counter("writes", "Writes asked of this node", requests.writes.get());
+        out.counter(
+            "writes_forwarded",
+            "Writes carried to the leader",
+            self.consensus.counters.writes_forwarded.get(),
+        );
         let failures = requests.write_failures.read().into_iter();
         let failures = failures.map(|(code, count)| (vec![("code", code.to_owned())], count));
         out.counters("writes_failed", "Writes answered with an error, by its code", failures);
         let times = "Writes that were carried out, from request to answer";
         out.times("write_duration_seconds", times, requests.write_times.read());
-        out.counter("reads_linearizable", "Linearizable reads", get(&requests.reads_linearizable));
-        out.counter("reads_local", "Local reads", get(&requests.reads_local));
-        out.counter("read_index_rounds", "Confirmations shared by reads", get(&requests.read_index_rounds));
-        out.counter("txns", "Transactions asked of this node", get(&requests.txns));
+        out.counter(
+            "reads_linearizable",
+            "Linearizable reads",
+            self.consensus.counters.reads_linearizable.get(),
+        );
+        out.counter("reads_local", "Local reads", self.consensus.counters.reads_local.get());
+        out.counter(
+            "read_index_rounds",
+            "Confirmations shared by reads",
+            self.consensus.counters.read_index_rounds.get(),
+        );
+        out.counter("txns", "Transactions asked of this node", requests.txns.get());
         out.gauge("leases", "Leases that live", self.node.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.known_alarms().len());
-        out.counter("lease_renewals", "Leases renewed through this node", get(&requests.lease_renewals));
+        out.counter("lease_renewals", "Leases renewed through this node", requests.lease_renewals.get());
         out.counter(
             "leases_expired",
             "Leases that this node ended as the leader, as their time was up",
-            get(&requests.leases_expired),
+            requests.leases_expired.get(),
         );
         let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
         out.gauge("inflight_bytes", inflight, self.inflight.held());

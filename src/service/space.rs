@@ -135,7 +135,7 @@ impl Service {
         let is_raised = self.node.store.store().alarms().contains(&low_disk(member));
         let level = space.level().min(allowance.level());
         let Some(raise) = verdict(level, is_raised) else { return Ok(()) };
-        if self.view().membership.get_node(&member).is_none() {
+        if self.consensus.view().membership.get_node(&member).is_none() {
             return Ok(());
         }
         self.set_low_disk(member, raise).await?;
@@ -162,7 +162,7 @@ impl Service {
         let command = Command::of(Write::Alarm { kind: AlarmKind::LowDisk, member, raised });
         let deadline = self.node.deadline();
         // Not among clients' writes, which may take all places.
-        self.commit_by(&command.encode(), deadline).await.map(drop)
+        self.consensus.commit(&command.encode(), deadline).await.map(drop)
     }
 
     /// As the leader, disarms what members that are gone can't disarm themselves.
@@ -201,7 +201,7 @@ impl Service {
         }
         // A node that lags could refuse what was carried out meanwhile. If nobody tells how
         // things stand, the log has the last word.
-        if self.wait_for(super::consistency::Consistency::Linearizable, deadline).await.is_err() {
+        if self.consensus.wait_for(super::consistency::Consistency::Linearizable, deadline).await.is_err() {
             return Ok(());
         }
         match self.who_lacks_room(&command.write) {

@@ -11,6 +11,7 @@ use super::archivist::progress::Progress;
 use super::archivist::{Desk, Parts};
 use super::candidacy::Candidacy;
 use super::client_addrs::ClientAddrs;
+use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::handle::Service;
 use super::heat::Heat;
@@ -19,16 +20,12 @@ use super::load::Load;
 use super::local::LocalNode;
 use super::moments::Moments;
 use super::passwords::Passwords;
-use super::read_index::ReadIndex;
-use super::readiness::{Lookout, Readiness};
 use super::renewals::{RenewalQueue, Renewals};
 use super::retention::Retention;
 use super::surveys::Surveys;
-use super::token_clock::TokenClock;
-use super::write_places::WritePlaces;
 use super::{
-    SignedTokens, archivist, cards, compactor, etcd_export, feature_level, forwarder, integrity, joining,
-    joint, lessor, moments, peers, promotion, proposer, quota, snapshots, space, view,
+    SignedTokens, archivist, cards, compactor, etcd_export, feature_level, integrity, joining, joint, lessor,
+    moments, peers, promotion, quota, snapshots, space,
 };
 use crate::config::ArchiveConfig;
 use crate::inflight::InflightBytes;
@@ -45,47 +42,15 @@ impl Service {
         visits: Option<Visits>,
     ) -> Arc<Self> {
         let node = Arc::new(node);
-        let LocalNode { config, raft, store, data, transport, runtime, .. } = &*node;
+        let LocalNode { config, store, data, runtime, .. } = &*node;
         let counters = Arc::new(RequestCounters::default());
-        let view = view::follow(raft, runtime, Arc::clone(&counters));
-        let clock = TokenClock::new(store.clone(), view.clone());
-        let proposer = proposer::start(raft.clone(), store.clone(), clock, runtime, node.patience());
-        let forwarder = forwarder::start(
-            transport.clone(),
-            view.clone(),
-            store.watch_applied(),
-            runtime,
-            node.patience(),
-            Arc::clone(&inflight),
-        );
-        let read_index = ReadIndex::new(
-            raft.clone(),
-            transport.clone(),
-            view.clone(),
-            runtime.clone(),
-            node.patience(),
-            config.heartbeat_interval,
-            Arc::clone(&counters),
-        );
-        let lookout = Lookout {
-            node: data.node_id(),
-            advertised: node.addrs.advertise.clone(),
-            raft: raft.clone(),
-            read_index: read_index.clone(),
-            applied: store.watch_applied(),
-            view: view.clone(),
-            heartbeat_interval: config.heartbeat_interval,
-            started: tokio::time::Instant::now(),
-        };
-        let readiness = Readiness::start(lookout, runtime);
+        let consensus = Consensus::start(&node, &inflight);
         store.tokens().set_ttl(config.auth_token_ttl);
         let passwords = Passwords::new(config.bcrypt_cost);
         let usual = WatchOptions::default();
         let progress_interval = config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
         let progress_interval = progress_interval.unwrap_or(usual.progress_interval);
         let watch = WatchHub::start(store.clone(), WatchOptions { progress_interval, ..usual }, runtime);
-        let [waiting_writes, forwarded_writes] =
-            [config.limits.max_inflight_requests; 2].map(WritePlaces::new);
         let load =
             Load::new(data.node_id(), config.limits.max_inflight_requests, &config.limits.rates, &inflight);
         let (renewals, renewal_queue) = Renewals::new(data.node_id());
@@ -99,17 +64,11 @@ impl Service {
             visits,
             allowance,
             inflight,
-            view,
-            proposer,
-            forwarder,
-            read_index,
-            readiness,
+            consensus,
             renewals,
             watch,
             load,
             heat: Heat::new(tokio::time::Instant::now()),
-            waiting_writes,
-            forwarded_writes,
             passwords,
             operator_token: OnceLock::new(),
             exports: etcd_export::places(),
@@ -155,25 +114,40 @@ impl Service {
         let work = service.node.store.leases().work();
         let weak = Arc::downgrade(service);
         let leader = weak.clone();
-        service.node.runtime.spawn(lessor::run(move || leader.upgrade(), service.view.clone(), work));
+        service.node.runtime.spawn(lessor::run(
+            move || leader.upgrade(),
+            service.consensus.view.clone(),
+            work,
+        ));
         service.node.runtime.spawn(space::run(weak.clone()));
-        service.node.runtime.spawn(quota::run(weak.clone(), service.view.clone()));
+        service.node.runtime.spawn(quota::run(weak.clone(), service.consensus.view.clone()));
         service.node.runtime.spawn(snapshots::run(weak.clone(), service.retention));
-        service.node.runtime.spawn(feature_level::run(weak.clone(), service.view.clone()));
-        service.node.runtime.spawn(cards::run(weak.clone(), service.view.clone()));
+        service.node.runtime.spawn(feature_level::run(weak.clone(), service.consensus.view.clone()));
+        service.node.runtime.spawn(cards::run(weak.clone(), service.consensus.view.clone()));
         if let Some(kept) = service.node.config.kept_history {
-            service.node.runtime.spawn(compactor::run(weak.clone(), kept, service.view.clone()));
+            service.node.runtime.spawn(compactor::run(weak.clone(), kept, service.consensus.view.clone()));
         }
         #[cfg(not(feature = "simulation"))]
         if let Some(archive) = &service.node.config.archive {
             let interval = archive.check_interval;
-            service.node.runtime.spawn(archive_check::run(weak.clone(), interval, service.view.clone()));
+            service.node.runtime.spawn(archive_check::run(
+                weak.clone(),
+                interval,
+                service.consensus.view.clone(),
+            ));
         }
         integrity::start(service);
         service.node.runtime.spawn(promotion::run(weak.clone(), service.candidacy.watch()));
-        service.node.runtime.spawn(joining::run(weak, service.node.transport.clone(), service.view.clone()));
-        service.node.runtime.spawn(joint::run(service.node.raft.clone(), service.view.clone()));
-        service.node.runtime.spawn(peers::run(service.node.transport.clone(), service.view.clone()));
+        service.node.runtime.spawn(joining::run(
+            weak,
+            service.node.transport.clone(),
+            service.consensus.view.clone(),
+        ));
+        service.node.runtime.spawn(joint::run(service.node.raft.clone(), service.consensus.view.clone()));
+        service
+            .node
+            .runtime
+            .spawn(peers::run(service.node.transport.clone(), service.consensus.view.clone()));
     }
 }
 
@@ -188,7 +162,7 @@ pub(super) fn desk(service: &Arc<Service>, options: ArchiveConfig) -> Desk {
             log: service.node.log.clone(),
             store: service.node.store.clone(),
             space: Arc::clone(&service.node.space),
-            read_index: service.read_index.clone(),
+            read_index: service.consensus.read_index.clone(),
             runtime: service.node.runtime.clone(),
         })
     };
@@ -197,7 +171,7 @@ pub(super) fn desk(service: &Arc<Service>, options: ArchiveConfig) -> Desk {
         options,
         progress: Arc::clone(&service.archivist),
         moments: service.moments.clone(),
-        view: service.view.clone(),
+        view: service.consensus.view.clone(),
         node: Box::new(parts),
     }
 }

@@ -236,15 +236,8 @@ impl Service {
             // Zero stands for none, here and at the clients.
             cluster_id: self.node.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
             member_id: self.node_id(),
-            term: self.view.borrow().vote.leader_id.term,
+            term: self.consensus.view.borrow().vote.leader_id.term,
         }
-    }
-
-    /// True if this node is a member without a vote.
-    pub fn is_learner(&self) -> bool {
-        let membership = &self.view.borrow().membership;
-        let node = self.node_id();
-        membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
     }
 
     /// This node's account of itself.
@@ -254,7 +247,7 @@ impl Service {
         let (revision, hash) = with_rules(store.state_hash(), self.node.store.rules().hash());
         let room = self.node.space.room();
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
-        let not_ready_reason = self.trouble();
+        let not_ready_reason = self.consensus.trouble();
         Status {
             node_id: self.node_id(),
             cluster_id: self.cluster_id(),
@@ -265,7 +258,7 @@ impl Service {
             grpc_addr: self.node.addrs.advertised_grpc(),
             role: self.role(&metrics).to_owned(),
             term: metrics.current_term,
-            leader_id: self.readiness.leader(),
+            leader_id: self.consensus.readiness.leader(),
             ready: not_ready_reason.is_none(),
             not_ready_reason,
             last_log_index: metrics.last_log_index,
@@ -307,7 +300,7 @@ impl Service {
     /// # Errors
     /// None today; unreachable members are part of the answer.
     pub(super) async fn members(&self, patience: Duration) -> Result<Members, Error> {
-        let view = self.view();
+        let view = self.consensus.view();
         let progress = self.known_progress(patience).await;
         let voters: std::collections::BTreeSet<_> = view.membership.voter_ids().collect();
         let nodes: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
@@ -315,7 +308,7 @@ impl Service {
         let statuses = join_all(asked).await;
         let answers =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
-        let leader_id = self.readiness.leader().filter(|leader| answers(*leader));
+        let leader_id = self.consensus.readiness.leader().filter(|leader| answers(*leader));
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
             let matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
@@ -341,7 +334,7 @@ impl Service {
 
     /// The leader's last index and each member's matching one, if a leader tells.
     async fn known_progress(&self, patience: Duration) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
-        if self.view().leader.is_none() {
+        if self.consensus.view().leader.is_none() {
             return (None, Vec::new());
         }
         let asked =

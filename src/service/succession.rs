@@ -41,7 +41,7 @@ impl Service {
     /// Passes leadership to `to`, or to whom it suits best.
     pub(super) async fn transfer_here(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let mine = self.node_id();
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let others: BTreeSet<_> = membership.voter_ids().filter(|id| *id != mine).collect();
         let to = match to {
             Some(to) if to == mine => return Ok(mine),
@@ -57,7 +57,7 @@ impl Service {
         self.ready_to_lead(to).await?;
         let triggered = self.node.raft.trigger().transfer_leader(to).await;
         triggered.map_err(|fatal| Error::Internal { node: mine, reason: fatal.to_string() })?;
-        let mut view = self.view.clone();
+        let mut view = self.consensus.view.clone();
         let changed = view.wait_for(|view| view.leader == Some(to));
         match tokio::time::timeout(TRANSFER_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(to),
@@ -92,7 +92,7 @@ impl Service {
     async fn ready_to_lead(&self, id: NodeId) -> Result<(), Error> {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
-            self.require_leadership()?;
+            self.consensus.require_leadership()?;
             self.probe_member(id).await.map_err(|error| Error::Conflict {
                 code: "unreachable_successor",
                 message: format!("{error}, so it can't take over; start it first, or choose another node"),

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::caller::Caller;
 use super::check::{check_range, check_txn};
 use super::consistency::Consistency;
-use super::counters::RequestCounters;
 use super::handle::Service;
 use crate::access::Request;
 use crate::command::{
@@ -27,10 +26,6 @@ const MAX_POINT_READS: usize = 16;
 /// Most bytes of an answer that holds keys without values. It is sent in half of what it takes here, so
 /// that it needs no more memory than one with values.
 const MAX_BYTES_OF_KEYS: usize = 2 * MAX_ANSWER_BYTES;
-/// Bytes of an operation's answer in a message, and of a key's record, besides
-/// keys and values.
-const PER_ANSWER: usize = 32;
-const PER_ITEM: usize = 40;
 
 impl Caller {
     /// Carries a transaction out at one revision; one that only reads is answered
@@ -48,7 +43,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(i64, TxnOutcome), Error> {
         check_txn(&txn, self.limits())?;
-        RequestCounters::add(&self.service.counters.txns);
+        self.service.counters.txns.increment();
         if txn.is_read_only() {
             return self.read_txn(txn, consistency).await;
         }
@@ -211,25 +206,12 @@ fn is_cut(done: &TxnOutcome) -> bool {
     })
 }
 
-/// About how many bytes a message takes that carries the answer.
-pub(super) fn answer_bytes(done: &TxnOutcome) -> usize {
-    fn answers(done: &TxnOutcome) -> usize {
-        let nested = |response: &OpOutcome| match response {
-            OpOutcome::Txn(nested) => answers(nested),
-            OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Range { .. } => 0,
-        };
-        done.responses.iter().map(|response| 1 + nested(response)).sum()
-    }
-    PER_ANSWER * answers(done) + done.item_bytes(PER_ITEM)
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::command::{Compare, Outcome, Relation, Target};
-    use crate::keyspace::{KeyValue, Record};
+    use crate::command::{Compare, Relation, Target};
 
     fn one(key: &'static str) -> KeyRange {
         KeyRange::One(Bytes::from_static(key.as_bytes()))
@@ -254,28 +236,6 @@ mod tests {
         assert!(!reads_single_keys(&nested));
         let many = Txn { success: vec![Op::Range(request); MAX_POINT_READS + 1], ..Txn::default() };
         assert!(!reads_single_keys(&many));
-    }
-
-    #[test]
-    fn an_answer_is_weighed_as_it_is_sent() {
-        let record =
-            Record { value: Bytes::new(), create_revision: 3, mod_revision: 7, version: 2, lease: 0 };
-        let item = |size: usize| {
-            let record = Record { value: vec![7; size].into(), ..record.clone() };
-            KeyValue { key: Bytes::from_static(b"key"), record }
-        };
-        let found = RangeResult { items: vec![item(100), item(0)], count: 2, ..RangeResult::default() };
-        let outcome = |responses| TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
-        let inner = outcome(vec![OpOutcome::Range { revision: 1, found }]);
-        let done = outcome(vec![
-            OpOutcome::Put { revision: 1, previous: Some(item(1_000)) },
-            OpOutcome::Put { revision: 1, previous: None },
-            OpOutcome::Deleted { revision: 1, count: 1, previous: vec![item(10_000)] },
-            OpOutcome::Txn(inner),
-        ]);
-        let weighed = answer_bytes(&done);
-        let sent = Outcome { revision: 1, result: OutcomeResult::Txn(done) }.encode().len();
-        assert!((sent..sent + 200).contains(&(weighed + 64)), "{weighed} for {sent}");
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl Service {
             tries += 1;
             // A user who was made through another node is known here too.
             let deadline = self.node.deadline();
-            self.wait_for(Consistency::Linearizable, deadline).await?;
+            self.consensus.wait_for(Consistency::Linearizable, deadline).await?;
             if !self.node.store.rules().is_enabled() {
                 return Err(AccessRefusal::NotEnabled.into());
             }

@@ -9,13 +9,13 @@ use openraft::errors::ForwardToLeader;
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
-use super::counters::RequestCounters;
+use super::consensus::counters::ConsensusCounters;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
 
 /// The cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct View {
+pub(crate) struct View {
     pub(super) state: ServerState,
     pub(super) vote: Vote,
     pub(super) leader: Option<NodeId>,
@@ -32,7 +32,11 @@ impl View {
 }
 
 /// Follows Openraft's metrics, so that a request looks at one small value, and counts leaders.
-pub(super) fn follow(raft: &Raft, runtime: &Handle, counters: Arc<RequestCounters>) -> watch::Receiver<View> {
+pub(super) fn follow(
+    raft: &Raft,
+    runtime: &Handle,
+    counters: Arc<ConsensusCounters>,
+) -> watch::Receiver<View> {
     let mut metrics = raft.server_metrics();
     let read = |metrics: &WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>| {
         let metrics = metrics.borrow_watched();
@@ -50,7 +54,7 @@ pub(super) fn follow(raft: &Raft, runtime: &Handle, counters: Arc<RequestCounter
             let now = read(&metrics);
             // A leader that was elected again begins anew.
             if now.leader.is_some() && reign.replace(now.vote) != Some(now.vote) {
-                RequestCounters::add(&counters.leader_changes);
+                counters.leader_changes.increment();
             }
             sender.send_if_modified(|view| {
                 let changed = *view != now;

@@ -144,7 +144,7 @@ fn a_node_that_stops_says_how_many_operations_it_carried_out() {
     let mut client = t.client();
     client.send(&request("POST", "/v1/batch", &[], puts(10_000).as_bytes()));
     eventually(|| t.revision() > 1);
-    t.node.run(t.node.replica.service.finish_writes(Duration::from_secs(60)));
+    t.node.run(t.node.replica.consensus.finish_writes(Duration::from_secs(60)));
     let answer = client.answer(false).unwrap();
     let completed = t.revision() - 1;
     assert_eq!(answer.error(503, "unavailable"), json!({"completed": completed}));

@@ -121,7 +121,7 @@ impl Service {
     /// Asks all members what their data is at the newest revision that a majority of the voters has, or at
     /// this node's own if that is earlier. `None` if nobody knows one.
     pub(super) async fn compare(&self) -> Option<Comparison> {
-        let membership = self.view().membership;
+        let membership = self.consensus.view().membership;
         let voters = membership.membership().get_joint_config().clone();
         let members: Vec<_> = membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
         let told = self.fingerprints(&members, None).await;

@@ -36,7 +36,7 @@ impl Service {
     /// The obstacle: nobody has one that helps, or can be reached.
     pub(super) async fn fetch_state(&self, roster: &Roster) -> Result<String, String> {
         let past = self.node.log.purged().map_or(0, |purged| purged.index);
-        let leader = self.readiness.leader();
+        let leader = self.consensus.readiness.leader();
         let mut members = roster.members_besides(self.node_id());
         // The leader has other things to do.
         members.sort_by_key(|(id, _)| Some(*id) == leader);
@@ -86,7 +86,7 @@ impl Service {
                 "it has applied the log up to {applied}, and {past} is needed"
             )));
         }
-        let view = self.view();
+        let view = self.consensus.view();
         let Some(addr) = view.membership.get_node(&to).map(|member| member.addr.clone()) else {
             return Err(Error::NotFound(format!("node {to} is no member")));
         };

@@ -66,7 +66,7 @@ impl Service {
         if *soundness.rebuilds.borrow() {
             return;
         }
-        let roster = Roster::of(&self.view().membership);
+        let roster = Roster::of(&self.consensus.view().membership);
         self.node.transport.withhold_snapshots();
         let is_news = soundness.note_damage(damage);
         // Data that differs is another matter, for its node would tell what is wrong.
@@ -79,8 +79,11 @@ impl Service {
             let _ = tokio::time::timeout(PATIENCE, self.end_watches()).await;
         }
         // Its log is whole. As long as nobody leads, the others may need what only that one has.
-        let may_lead =
-            if is_last { !self.node.store.stands_still() } else { self.readiness.leader().is_none() };
+        let may_lead = if is_last {
+            !self.node.store.stands_still()
+        } else {
+            self.consensus.readiness.leader().is_none()
+        };
         self.node.suffrage.renounce(!may_lead);
         if !may_lead && self.is_leader() {
             match tokio::time::timeout(PATIENCE, self.transfer_here(None)).await {

@@ -18,7 +18,7 @@ const FEW: usize = 64;
 const PERIOD_MS: u64 = 1_000;
 
 /// The pace of this node.
-pub(super) struct Pace {
+pub(crate) struct Pace {
     since: Instant,
     /// Writes that were answered so far.
     answered: AtomicU64,
@@ -45,7 +45,7 @@ struct Period {
 
 impl Pace {
     /// Nothing is known yet.
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             since: now,
             answered: AtomicU64::new(0),
@@ -58,13 +58,13 @@ impl Pace {
     }
 
     /// Counts writes that were answered.
-    pub(super) fn count(&self, answered: usize) {
+    pub(crate) fn count(&self, answered: usize) {
         self.answered.fetch_add(answered as u64, Ordering::Relaxed);
     }
 
     /// How long a write waits that comes now, with `ahead` others before it; `None` if nobody can tell.
     /// `leaders` is how many leaders there have been.
-    pub(super) fn expected(&self, ahead: usize, leaders: u64, now: Instant) -> Option<Duration> {
+    pub(crate) fn expected(&self, ahead: usize, leaders: u64, now: Instant) -> Option<Duration> {
         if ahead < self.fewest.load(Ordering::Relaxed) {
             self.fewest.store(ahead, Ordering::Relaxed);
         }

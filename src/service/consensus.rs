@@ -1,0 +1,278 @@
+//! Consensus: commits a proposal, confirms a read, and knows the leader. It knows no caller.
+//!
+//! Its users need not know who leads. A proposal is put into the log here if this node leads, and
+//! carried to the leader if not. One that certainly was not carried out is tried again until its deadline,
+//! on whichever node leads by then. One whose fate is unknown never is: trying again could do it twice.
+
+mod backlog;
+pub(crate) mod counters;
+mod forwarded;
+mod reads;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::backlog::Backlog;
+use self::counters::ConsensusCounters;
+use super::local::LocalNode;
+use super::read_index::ReadIndex;
+use super::readiness::{Lookout, Readiness};
+use super::token_clock::TokenClock;
+use super::view::{View, why_no_leader};
+use super::write_queue::{Answer, WriteQueue};
+use super::{forwarder, proposer, view};
+use crate::command::{Outcome, Proposal};
+use crate::deadline::Deadline;
+use crate::error::Error;
+use crate::inflight::InflightBytes;
+use crate::openraft_network::forward::ForwardError;
+
+/// The first pause before asking again when nothing new is known of the leader.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The longest one.
+const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
+
+/// This node's part in consensus.
+pub struct Consensus {
+    pub(crate) node: Arc<LocalNode>,
+    /// The cluster as this node sees it. It ends with Raft, and so do the tasks that follow it.
+    pub(crate) view: watch::Receiver<View>,
+    /// The way of writes into the log while this node leads.
+    proposer: WriteQueue,
+    /// Their way to the leader while it does not.
+    forwarder: WriteQueue,
+    pub(crate) read_index: ReadIndex,
+    pub(crate) readiness: Readiness,
+    pub(crate) backlog: Backlog,
+    pub(crate) counters: Arc<ConsensusCounters>,
+}
+
+impl Consensus {
+    /// Begins to follow Raft on `node`. Answers that the leader sends count among `inflight`.
+    pub(crate) fn start(node: &Arc<LocalNode>, inflight: &Arc<InflightBytes>) -> Arc<Self> {
+        let LocalNode { config, raft, store, data, transport, runtime, .. } = &**node;
+        let counters = Arc::new(ConsensusCounters::default());
+        let view = view::follow(raft, runtime, Arc::clone(&counters));
+        let clock = TokenClock::new(store.clone(), view.clone());
+        let proposer = proposer::start(raft.clone(), store.clone(), clock, runtime, node.patience());
+        let forwarder = forwarder::start(
+            transport.clone(),
+            view.clone(),
+            store.watch_applied(),
+            runtime,
+            node.patience(),
+            Arc::clone(inflight),
+        );
+        let read_index = ReadIndex::new(
+            raft.clone(),
+            transport.clone(),
+            view.clone(),
+            runtime.clone(),
+            node.patience(),
+            config.heartbeat_interval,
+            Arc::clone(&counters),
+        );
+        let lookout = Lookout {
+            node: data.node_id(),
+            advertised: node.addrs.advertise.clone(),
+            raft: raft.clone(),
+            read_index: read_index.clone(),
+            applied: store.watch_applied(),
+            view: view.clone(),
+            heartbeat_interval: config.heartbeat_interval,
+            started: tokio::time::Instant::now(),
+        };
+        let readiness = Readiness::start(lookout, runtime);
+        let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
+        let node = Arc::clone(node);
+        Arc::new(Self { node, view, proposer, forwarder, read_index, readiness, backlog, counters })
+    }
+
+    pub(super) fn view(&self) -> View {
+        self.view.borrow().clone()
+    }
+
+    /// True if this node leads, as far as it knows without asking anyone.
+    pub fn is_leader(&self) -> bool {
+        self.view.borrow().state == ServerState::Leader
+    }
+
+    /// True if this node is a member without a vote.
+    pub fn is_learner(&self) -> bool {
+        let membership = &self.view.borrow().membership;
+        let node = self.node.id();
+        membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
+    }
+
+    pub(super) fn require_leadership(&self) -> Result<(), Error> {
+        let view = self.view.borrow();
+        if view.state == ServerState::Leader {
+            return Ok(());
+        }
+        Err(Error::NotLeader { node: self.node.id(), leader: view.leader_addr() })
+    }
+
+    /// How long a write would wait for those before it; `None` if nobody can tell. Without a leader they
+    /// all wait for the next one, who may be there soon.
+    pub(crate) fn expected_wait(&self) -> Option<Duration> {
+        let expected = self.backlog.expected_wait(self.counters.leader_changes.get());
+        expected.filter(|_| self.view.borrow().leader.is_some())
+    }
+
+    /// Waits until all writes that came through this node are answered, but no longer than `patience`. New
+    /// ones are refused from now on.
+    pub async fn finish_writes(&self, patience: Duration) {
+        self.backlog.finish(patience).await;
+    }
+
+    /// Commits and applies `proposal`, wherever the leader is.
+    pub(super) async fn commit(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
+        self.on_leader(deadline, || async {
+            if self.is_leader() {
+                self.propose(proposal.clone(), deadline).await
+            } else {
+                self.counters.writes_forwarded.increment();
+                self.hand_over(&self.forwarder, proposal.clone(), deadline).await
+            }
+        })
+        .await
+    }
+
+    /// Tries `attempt` until it succeeds, its fate is unknown, or time is up.
+    /// Attempts that certainly did nothing are repeated, at once when another
+    /// leader is known and after a pause otherwise.
+    async fn on_leader<T, F>(&self, deadline: Deadline, mut attempt: impl FnMut() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, ForwardError>>,
+    {
+        let mut view = self.view.clone();
+        let (mut failure, mut pause) = (None, RETRY_PAUSE);
+        loop {
+            // Others can serve the client, who would wait here in vain.
+            self.readiness.refuse_if_left_out()?;
+            // An attempt that begins too late to be answered could only turn
+            // "not carried out" into "unknown".
+            if deadline.has_passed() {
+                let reason = failure.unwrap_or_else(|| "its time was up before it began".to_owned());
+                return Err(Error::unavailable(reason));
+            }
+            view.borrow_and_update();
+            let has_leader = self.view.borrow().leader.is_some();
+            failure = Some(if has_leader {
+                match attempt().await {
+                    Ok(value) => return Ok(value),
+                    Err(ForwardError::Unknown(reason)) => return Err(Error::Unknown { reason }),
+                    Err(ForwardError::NotLeader { .. }) if self.is_leader() => format!(
+                        "node {} leads but has lost its majority; a majority of the voters must be running and reachable",
+                        self.node.id()
+                    ),
+                    Err(ForwardError::NotLeader { .. }) => "the leader is changing".to_owned(),
+                    Err(error @ ForwardError::NotMember) => error.to_string(),
+                    Err(ForwardError::Unavailable(reason)) => reason,
+                }
+            } else {
+                self.why_no_leader()
+            });
+            pause = wait_to_retry(&mut view, pause, deadline.at).await.ok_or_else(|| {
+                let reason = "the node is stopping".to_owned();
+                Error::unavailable(reason)
+            })?;
+        }
+    }
+
+    fn why_no_leader(&self) -> String {
+        let Some(cluster) = self.node.suffrage.claimed_by() else {
+            return why_no_leader(&self.view.borrow(), self.node.id());
+        };
+        format!(
+            "node {} has lost its data folder; a leader of cluster {cluster} lets it in again once a majority of the other members runs",
+            self.node.id()
+        )
+    }
+
+    /// Proposes as the leader and waits until it is applied here.
+    pub(super) async fn propose(
+        &self,
+        proposal: Proposal,
+        deadline: Deadline,
+    ) -> Result<Outcome, ForwardError> {
+        if self.node.store.is_void() {
+            // Nothing that rests on it may be asked for, by this node's own tasks either.
+            return Err(ForwardError::Unavailable(
+                "the leader has lost its state, and hands over".to_owned(),
+            ));
+        }
+        self.hand_over(&self.proposer, proposal, deadline).await
+    }
+
+    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Deadline) -> Answer {
+        let handing_over = async { to.put(proposal)?.answer().await };
+        tokio::time::timeout_at(deadline.at, handing_over).await.unwrap_or_else(|_| Err(unanswered(deadline)))
+    }
+}
+
+/// Waits for `pause` before another attempt, but not past `deadline`, and no longer than until
+/// the view changes. Gives the pause after that attempt; `None` if Raft has stopped, for there
+/// will be no other view.
+///
+/// The pauses grow as long as the view stays the same. Thousands of writes that all ask again
+/// every few milliseconds would take time from a leader that has to find its majority again.
+pub(super) async fn wait_to_retry(
+    view: &mut watch::Receiver<View>,
+    pause: Duration,
+    deadline: Instant,
+) -> Option<Duration> {
+    let until = deadline.min(Instant::now() + pause);
+    match tokio::time::timeout_at(until, view.changed()).await {
+        Ok(Ok(())) => Some(RETRY_PAUSE),
+        Ok(Err(_)) => None,
+        Err(_) => Some(LONGEST_RETRY_PAUSE.min(pause * 2)),
+    }
+}
+
+/// The fate of a write that had no answer by its deadline.
+fn unanswered(deadline: Deadline) -> ForwardError {
+    ForwardError::Unknown(format!("no answer within {:?}", deadline.patience))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::service::view::View;
+    use crate::{StoredMembership, Vote};
+    use openraft::ServerState;
+    use std::time::Duration;
+    use tokio::sync::watch;
+
+    #[tokio::test]
+    async fn attempts_grow_rarer_until_the_view_changes() {
+        let vote = Vote::new_committed(1, 1);
+        let membership = Arc::new(StoredMembership::default());
+        let first = View { state: ServerState::Leader, vote, leader: Some(1), membership };
+        let (sender, mut view) = watch::channel(first.clone());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut pause = RETRY_PAUSE;
+        let mut pauses = Vec::new();
+        for _ in 0..6 {
+            pauses.push(pause.as_millis());
+            pause = wait_to_retry(&mut view, pause, deadline).await.unwrap();
+        }
+        assert_eq!(pauses, [20, 40, 80, 160, 320, 320]);
+        sender.send(View { leader: Some(2), ..first }).unwrap();
+        let begun = Instant::now();
+        assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, Some(RETRY_PAUSE));
+        // Nor does it wait past its time, or for a Raft that has stopped.
+        let soon = Instant::now() + Duration::from_millis(10);
+        wait_to_retry(&mut view, Duration::from_secs(60), soon).await.unwrap();
+        drop(sender);
+        assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, None);
+        assert!(begun.elapsed() < Duration::from_secs(30));
+    }
+}

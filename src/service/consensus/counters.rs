@@ -1,0 +1,13 @@
+//! Counts of the work that consensus has done on this node.
+
+use crate::metrics::Counter;
+
+/// They only go up.
+#[derive(Debug, Default)]
+pub(crate) struct ConsensusCounters {
+    pub(crate) writes_forwarded: Counter,
+    pub(crate) reads_linearizable: Counter,
+    pub(crate) reads_local: Counter,
+    pub(crate) read_index_rounds: Counter,
+    pub(crate) leader_changes: Counter,
+}
