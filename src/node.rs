@@ -39,6 +39,7 @@ use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
 use crate::service::consensus::Consensus;
 use crate::service::local::at_port;
+use crate::service::members::Members;
 use crate::store::data_dir::{DataDir, claim_restored};
 use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
 
@@ -53,6 +54,7 @@ const FAILURE_CHECK: Duration = Duration::from_millis(200);
 pub struct Node {
     service: Arc<Service>,
     consensus: Arc<Consensus>,
+    members: Arc<Members>,
     raft: Raft,
     log: RocksLogStore,
     store: StateMachineStore,
@@ -91,7 +93,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));
-    let Replica { service, consensus, raft, log, store, inbound, inflight } = replica?;
+    let Replica { service, consensus, members, raft, log, store, inbound, inflight } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -148,11 +150,11 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         max_inflight_bytes = limits.max_inflight_bytes,
         "the node is running"
     );
-    join::start(config, &service, runtime.handle());
-    form::start(config, &service, runtime.handle());
+    join::start(config, &members, runtime.handle());
+    form::start(config, &members, runtime.handle());
     drop(inside);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, consensus, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime })
+    Ok(Node { service, consensus, members, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime })
 }
 
 impl Node {
@@ -223,10 +225,21 @@ impl Node {
     /// # Errors
     /// When the disk refuses the last writes; nothing acknowledged is lost by it.
     pub async fn stop(self) -> Result<(), StorageError> {
-        let Self { service, consensus, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime } =
-            self;
+        let Self {
+            service,
+            consensus,
+            members,
+            raft,
+            log,
+            store,
+            inbound,
+            servers,
+            etcd,
+            etcd_runtime,
+            runtime,
+        } = self;
         // While this node still answers: the successor may need its vote.
-        if tokio::time::timeout(RESIGN_TIMEOUT, service.resign()).await.is_err() {
+        if tokio::time::timeout(RESIGN_TIMEOUT, members.resign()).await.is_err() {
             tracing::info!("stopping without having handed leadership over in time");
         }
         // While others' appends still come, without which nobody learns what became of them.

@@ -23,6 +23,7 @@ use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
 use crate::service::consensus::Consensus;
 pub use crate::service::local::Addrs;
 use crate::service::local::LocalNode;
+use crate::service::members::Members;
 use crate::service::scans::Scans;
 use crate::service::soundness::Soundness;
 use crate::service::{Service, SignedTokens};
@@ -127,6 +128,8 @@ pub struct Replica {
     pub service: Arc<Service>,
     /// Its part in consensus.
     pub consensus: Arc<Consensus>,
+    /// Its part in the membership.
+    pub members: Arc<Members>,
     /// The Raft instance.
     pub raft: Raft,
     /// The log.
@@ -215,7 +218,8 @@ pub async fn start_replica(
     };
     let service = Service::start(node, Arc::clone(&inflight), signed_tokens, visits);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
-    Ok(Replica { consensus: Arc::clone(&service.consensus), service, raft, log, store, inbound, inflight })
+    let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
+    Ok(Replica { consensus, members, service, raft, log, store, inbound, inflight })
 }
 
 /// Opens the state. One that is damaged, and could not be made anew, may stand still until the node is sent

@@ -13,7 +13,7 @@ use super::api::done;
 use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
 use crate::NodeId;
-use crate::service::Members;
+use crate::service::ClusterStatus;
 
 /// Checks the form of a node's address; whether it can be reached is found out later.
 fn check_addr(addr: &str) -> Result<(), Failure> {
@@ -168,7 +168,7 @@ pub(super) struct LeaderAnswer {
     path = "/v1/members",
     tag = "management",
     responses(
-        (status = 200, description = "the members as the leader sees them", body = Members),
+        (status = 200, description = "the members as the leader sees them", body = ClusterStatus),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
     )
 )]

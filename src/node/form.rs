@@ -10,8 +10,9 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::config::{Config, Entrance, EtcdNode, Place, Plan};
+use crate::service::Gathering;
 use crate::service::consensus::Consensus;
-use crate::service::{Gathering, Service};
+use crate::service::members::Members;
 
 /// Pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -29,12 +30,12 @@ const INTRODUCTION: Duration = Duration::from_secs(3);
 const REMOVED_FOR: Duration = Duration::from_secs(5);
 
 /// Begins on `runtime`, which ends it with the node.
-pub(super) fn start(config: &Config, service: &Arc<Service>, runtime: &Handle) {
+pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
     let Some(etcd) = config.etcd.clone() else { return };
-    let (service, quiet) = (service.clone(), quiet_rounds(config.election_timeout_max));
+    let (members, quiet) = (members.clone(), quiet_rounds(config.election_timeout_max));
     runtime.spawn(async move {
-        become_member(&service, &etcd, quiet).await;
-        announce(&service, &etcd).await;
+        become_member(&members, &etcd, quiet).await;
+        announce(&members, &etcd).await;
     });
 }
 
@@ -60,13 +61,13 @@ fn quiet_rounds(election_timeout_max: Duration) -> u32 {
     u32::try_from(quiet.as_millis().div_ceil(PAUSE.as_millis())).unwrap_or(u32::MAX)
 }
 
-async fn become_member(service: &Arc<Service>, etcd: &EtcdNode, quiet: u32) {
+async fn become_member(members: &Arc<Members>, etcd: &EtcdNode, quiet: u32) {
     let (mut gathered, mut obstacles) = (None, Obstacles::default());
-    while !service.is_member() {
+    while !members.node.is_member() {
         // One that has a log only has to apply it.
-        let is_new = service.is_initialized().await.is_ok_and(|is_initialized| !is_initialized);
+        let is_new = members.node.is_initialized().await.is_ok_and(|is_initialized| !is_initialized);
         let obstacle = match &etcd.plan {
-            Some(plan) if is_new => gather(service, plan, &mut gathered, quiet).await.err(),
+            Some(plan) if is_new => gather(members, plan, &mut gathered, quiet).await.err(),
             None if is_new => Some(format!(
                 "no cluster has taken it in; add it there with `etcdctl member add {} --peer-urls={}`, and start a member that leads",
                 etcd.card.name,
@@ -85,28 +86,28 @@ async fn become_member(service: &Arc<Service>, etcd: &EtcdNode, quiet: u32) {
 /// # Errors
 /// The obstacles.
 async fn gather(
-    service: &Arc<Service>,
+    members: &Arc<Members>,
     plan: &Plan,
     gathered: &mut Option<(Gathering, u32)>,
     quiet: u32,
 ) -> Result<(), String> {
     let before = gathered.take();
-    let now = service.gather(plan).await.map_err(|obstacles| obstacles.join("; "))?;
+    let now = members.gather(plan).await.map_err(|obstacles| obstacles.join("; "))?;
     let rounds = before.filter(|(before, _)| *before == now).map_or(0, |(_, rounds)| rounds + 1);
-    if rounds >= quiet && plan.founder() == Some(service.node_id()) {
-        service.found(plan, &now).await.map_err(|error| error.to_string())?;
+    if rounds >= quiet && plan.founder() == Some(members.node.id()) {
+        members.found(plan, &now).await.map_err(|error| error.to_string())?;
     }
     *gathered = Some((now, rounds));
     Ok(())
 }
 
 /// Says that clients are served, as soon as they are.
-async fn announce(service: &Arc<Service>, etcd: &EtcdNode) {
-    while service.ready().await.is_err() {
+async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
+    while members.consensus.ready().await.is_err() {
         tokio::time::sleep(PAUSE).await;
     }
     // Whoever waits for the next line may ask any member for the list of them then.
-    let _ = tokio::time::timeout(INTRODUCTION, service.introduced()).await;
+    let _ = tokio::time::timeout(INTRODUCTION, members.introduced()).await;
     tracing::info!("ready to serve client requests");
     for Entrance { place, speaks_tls } in &etcd.clients {
         let address = match place {
@@ -181,28 +182,28 @@ mod tests {
         let addr = NOWHERE.to_string();
         let alone = planned(&[(1, &addr)]);
         let node = Node::start(NOWHERE, |config| config.etcd = Some(alone.clone()));
-        let service = &node.replica.service;
-        node.run(become_member(service, &alone, 1));
-        assert!(service.is_member());
+        let members = &node.replica.members;
+        node.run(become_member(members, &alone, 1));
+        assert!(members.node.is_member());
         let name = || {
             let listed = node.run(node.anyone().member_list(Consistency::Linearizable)).unwrap();
             listed.into_iter().map(|member| member.card.unwrap_or_default().name).collect::<Vec<_>>()
         };
         assert_eq!(name(), ["a"], "it knows itself at once");
         node.run(async {
-            let introduced = service.introduced();
+            let introduced = members.introduced();
             tokio::time::timeout(Duration::from_secs(60), introduced).await.expect("it has a leader");
         });
         assert_eq!(name(), ["a"]);
 
         let both = planned(&[(1, &addr), (2, "127.0.0.1:9")]);
         let node = Node::start(NOWHERE, |config| config.etcd = Some(both.clone()));
-        let service = &node.replica.service;
-        let before = node.run(service.gather(alone.plan.as_ref().unwrap())).unwrap();
+        let members = &node.replica.members;
+        let before = node.run(members.gather(alone.plan.as_ref().unwrap())).unwrap();
         let mut gathered = Some((before, 7));
-        let obstacle = node.run(gather(service, both.plan.as_ref().unwrap(), &mut gathered, 1)).unwrap_err();
+        let obstacle = node.run(gather(members, both.plan.as_ref().unwrap(), &mut gathered, 1)).unwrap_err();
         assert!(obstacle.starts_with("a at 127.0.0.1:9 is not there: "), "{obstacle}");
         assert!(!obstacle.contains("node 0"), "{obstacle}");
-        assert!(gathered.is_none() && !service.is_member());
+        assert!(gathered.is_none() && !members.node.is_member());
     }
 }

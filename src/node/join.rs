@@ -10,7 +10,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::config::{Config, JoinAs};
-use crate::service::{NotTakenIn, Service};
+use crate::service::NotTakenIn;
+use crate::service::members::Members;
 
 /// Pause between two rounds over the addresses.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -19,21 +20,21 @@ const PAUSE: Duration = Duration::from_secs(1);
 const REMINDER: Duration = Duration::from_secs(60);
 
 /// Asks on `runtime`, which ends it with the node.
-pub(super) fn start(config: &Config, service: &Arc<Service>, runtime: &Handle) {
+pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
     if config.join.is_empty() {
         return;
     }
-    let (service, addrs) = (service.clone(), config.join.clone());
+    let (members, addrs) = (members.clone(), config.join.clone());
     let votes = config.join_as == JoinAs::Voter;
-    runtime.spawn(async move { run(&service, &addrs, votes).await });
+    runtime.spawn(async move { run(&members, &addrs, votes).await });
 }
 
-async fn run(service: &Arc<Service>, addrs: &[String], votes: bool) {
-    match service.is_initialized().await {
+async fn run(members: &Arc<Members>, addrs: &[String], votes: bool) {
+    match members.node.is_initialized().await {
         Ok(false) => tracing::info!(?addrs, "this node belongs to no cluster yet and asks to be taken in"),
         Ok(true) => {
             tracing::info!(
-                cluster = service.cluster_id(),
+                cluster = members.node.cluster_id(),
                 "this node belongs to a cluster already, so that --join is ignored; to join another one it needs an empty data folder"
             );
             return;
@@ -42,10 +43,10 @@ async fn run(service: &Arc<Service>, addrs: &[String], votes: bool) {
         Err(_) => return,
     }
     let mut told: Option<(String, Instant)> = None;
-    while !service.is_member() {
+    while !members.node.is_member() {
         // Once it was taken in it asks no more, also before it has heard of that: whoever removes it
         // meanwhile wants it gone.
-        let Err(obstacles) = ask(service, addrs, votes).await else { break };
+        let Err(obstacles) = ask(members, addrs, votes).await else { break };
         let is_old = |(last, at): &(String, Instant)| *last == obstacles && at.elapsed() < REMINDER;
         if !told.as_ref().is_some_and(is_old) {
             tracing::warn!("this node is not taken into a cluster yet and goes on asking: {obstacles}");
@@ -53,17 +54,17 @@ async fn run(service: &Arc<Service>, addrs: &[String], votes: bool) {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    tracing::info!(cluster = service.cluster_id(), "this node is a member now");
+    tracing::info!(cluster = members.node.cluster_id(), "this node is a member now");
 }
 
 /// Asks at one address after the other until one takes the node in.
 ///
 /// # Errors
 /// All obstacles, in the words of their addresses.
-async fn ask(service: &Arc<Service>, addrs: &[String], votes: bool) -> Result<(), String> {
+async fn ask(members: &Arc<Members>, addrs: &[String], votes: bool) -> Result<(), String> {
     let (mut own, mut others) = (Vec::new(), Vec::new());
     for addr in addrs {
-        match service.apply_at(addr, votes).await {
+        match members.apply_at(addr, votes).await {
             Ok(()) => return Ok(()),
             // All nodes may be started with the same list.
             Err(obstacle @ NotTakenIn::OwnAddress(_)) => own.push(obstacle.to_string()),

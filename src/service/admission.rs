@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::{POLL, check_member, coming_voters, lacks_little};
-use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
+use super::members::Members;
+use super::members::progress::{POLL, coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::ManageRequest;
 use crate::{Member, NodeId, StoredMembership};
 
-impl Service {
+impl Members {
     /// Adds a learner and waits until it has caught up, and then votes if it is to.
     pub(super) async fn add_learner_here(
         &self,
@@ -162,6 +162,18 @@ fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result
             "the address {addr} belongs to member {other}; start the node there under that id with an empty data folder, or remove the member first"
         ))),
         None => Ok(false),
+    }
+}
+
+pub(super) fn check_member(id: NodeId, addr: &str) -> Result<(), Error> {
+    if id == 0 {
+        return Err(Error::Invalid("node ids start at 1".to_owned()));
+    }
+    let port =
+        addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
+    match port {
+        Some(1_u16..) if addr.parse::<hyper::http::uri::Authority>().is_ok() => Ok(()),
+        Some(_) | None => Err(Error::Invalid(format!("{addr:?} is no address; give host:port"))),
     }
 }
 

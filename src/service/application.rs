@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::handle::Service;
+use super::members::Members;
 use crate::NodeId;
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{ANY_NODE, CallError, JOIN, Purpose};
@@ -67,7 +67,7 @@ pub enum NotTakenIn {
     },
 }
 
-impl Service {
+impl Members {
     /// Asks the node at `addr` to have this one taken into its cluster, as a learner, and as a voter
     /// later if it is to vote.
     ///
@@ -83,7 +83,7 @@ impl Service {
         if known.cluster_id.is_none() {
             return Err(NotTakenIn::NoCluster { id, addr: addr.to_owned() });
         }
-        let (mine, my_addr) = (self.node_id(), self.node.addrs.advertise.clone());
+        let (mine, my_addr) = (self.node.id(), self.node.addrs.advertise.clone());
         let application = Application { id: mine, addr: my_addr.clone(), votes };
         let body = serde_json::to_vec(&application).map_err(|error| refused(error.to_string()))?;
         let transport = &self.node.transport;
@@ -113,7 +113,7 @@ impl Service {
         let Application { id, addr, votes } = application;
         match self.manage(ManageRequest::TakeIn { id, addr, votes }, self.node.patience()).await {
             Ok(response) => response,
-            Err(error) => ManageResponse::Failed(ManageError::from_error(self.node_id(), error)),
+            Err(error) => ManageResponse::Failed(ManageError::from_error(self.node.id(), error)),
         }
     }
 }
@@ -132,9 +132,9 @@ mod tests {
     #[test]
     fn a_node_that_nobody_answers_is_told_where_it_asked_and_what_to_do() {
         let node = Node::start(NOWHERE, |_| {});
-        let service = &node.replica.service;
-        let refused = node.run(service.apply_at(&NOWHERE.to_string(), true)).unwrap_err().to_string();
+        let members = &node.replica.members;
+        let refused = node.run(members.apply_at(&NOWHERE.to_string(), true)).unwrap_err().to_string();
         assert!(refused.contains(&NOWHERE.to_string()) && refused.contains("--join"), "{refused}");
-        assert!(!service.is_member());
+        assert!(!members.node.is_member());
     }
 }

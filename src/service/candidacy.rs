@@ -19,12 +19,12 @@ const NOTE: &str = "seeks-vote";
 
 /// Whether this node is to ask for a vote.
 #[derive(Debug)]
-pub(super) struct Candidacy {
+pub(super) struct PendingPromotion {
     folder: PathBuf,
     seeks: watch::Sender<bool>,
 }
 
-impl Candidacy {
+impl PendingPromotion {
     /// As the folder of the node has it.
     pub(super) fn of(data: &DataDir) -> Self {
         let folder = data.root().to_owned();
@@ -76,7 +76,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let life = || {
             let data = DataDir::open(dir.path(), 4).unwrap();
-            let candidacy = Candidacy::of(&data);
+            let candidacy = PendingPromotion::of(&data);
             (data, candidacy)
         };
         assert!(!life().1.seeks());

@@ -11,14 +11,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::caller::Caller;
-use super::handle::Service;
+use super::members::Members;
 use super::view::View;
 use crate::NodeId;
-use crate::command::{
-    CARD_LEVEL, Command, MemberCard, MemberChange, OutcomeResult, Write, member_id, place_of,
-};
-use crate::error::Error;
+use crate::command::{CARD_LEVEL, Command, MemberCard, MemberChange, Write, place_of};
 use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::{MemberCards, stored_cards};
@@ -27,28 +23,24 @@ use crate::store::apply::{MemberCards, stored_cards};
 const PAUSE: Duration = Duration::from_secs(1);
 /// The same while somebody waits for what will be found.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
-/// The most members that may be awaited: the leader calls each of them.
-const MAX_AWAITED: usize = 100;
-/// The longest URL.
-const MAX_URL_BYTES: usize = 1_024;
 
-/// Keeps the cards right; ends when Raft does, or when there is no `service` any more.
-pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
+/// Keeps the cards right; ends when Raft does, or when the node has gone.
+pub(super) async fn run(members: Weak<Members>, mut view: watch::Receiver<View>) {
     // The obstacles of awaited members that the log has told of.
     let mut told = BTreeMap::new();
     // Nothing but the end of Raft ends this wait.
     while tokio::time::timeout(PAUSE, view.wait_for(|_| false)).await.is_err() {
-        let Some(service) = service.upgrade() else { return };
-        if service.can_change_cards() {
-            service.keep_own_card().await;
-            if service.is_leader() {
-                service.look_for_awaited(&mut told).await;
+        let Some(members) = members.upgrade() else { return };
+        if members.can_change_cards() {
+            members.keep_own_card().await;
+            if members.consensus.is_leader() {
+                members.look_for_awaited(&mut told).await;
             }
         }
     }
 }
 
-impl Service {
+impl Members {
     /// The cards that this node knows of.
     pub(super) fn member_cards(&self) -> MemberCards {
         stored_cards(&self.node.store.store()).unwrap_or_else(|error| {
@@ -78,14 +70,14 @@ impl Service {
     }
 
     fn can_change_cards(&self) -> bool {
-        self.node.feature_level() >= CARD_LEVEL && self.has_leader()
+        self.node.feature_level() >= CARD_LEVEL && self.consensus.has_leader()
     }
 
     /// Says whether the members know this node by its card, and has them know it if not.
     async fn keep_own_card(&self) -> bool {
-        let id = self.node_id();
+        let id = self.node.id();
         let membership = self.consensus.view().membership;
-        let Some(member) = membership.get_node(&id).filter(|_| self.is_member()) else { return false };
+        let Some(member) = membership.get_node(&id).filter(|_| self.node.is_member()) else { return false };
         let own = self.own_card(&member.addr);
         if self.member_cards().get(&id) == own.as_ref() {
             return true;
@@ -140,67 +132,5 @@ impl Service {
                 }
             }
         }
-    }
-}
-
-impl Caller {
-    /// Notes that a member is to come, which others will reach at `url` and which is to vote if it `votes`.
-    /// Answers its id and its card.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] when the URL is too long or very many members are awaited, and as a write.
-    pub async fn await_member(&self, url: &str, votes: bool) -> Result<(NodeId, MemberCard), Error> {
-        let _place = self.may_change_members().await?;
-        let awaited = self.service.member_cards().values().filter(|card| card.will_vote.is_some()).count();
-        if awaited >= MAX_AWAITED || url.len() > MAX_URL_BYTES {
-            return Err(Error::Invalid(format!(
-                "{awaited} members are awaited, and the URL has {} bytes; at most {MAX_AWAITED} and {MAX_URL_BYTES} are possible",
-                url.len()
-            )));
-        }
-        let peer_urls = vec![url.to_owned()];
-        let id = member_id(&peer_urls);
-        let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
-        self.write_card(MemberChange::Write { id, card: card.clone() }).await?;
-        tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");
-        Ok((id, card))
-    }
-
-    /// Notes that the awaited member `id` will be reached at another URL.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when none of this id is awaited, and as [`Self::await_member`].
-    pub async fn await_elsewhere(&self, id: NodeId, url: &str) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        let card = self.awaited(id)?;
-        let peer_urls = vec![url.to_owned()];
-        self.write_card(MemberChange::Write { id, card: MemberCard { peer_urls, ..card } }).await
-    }
-
-    /// Awaits the member `id` no longer.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when it was not awaited, and as a write.
-    pub async fn give_up_awaiting(&self, id: NodeId) -> Result<(), Error> {
-        let _place = self.may_change_members().await?;
-        self.awaited(id)?;
-        self.write_card(MemberChange::Remove { id }).await
-    }
-
-    /// The card of an awaited member.
-    fn awaited(&self, id: NodeId) -> Result<MemberCard, Error> {
-        // One that has come may not have written its own yet.
-        let has_come = self.service.consensus.view().membership.get_node(&id).is_some();
-        let card = self.service.member_cards().remove(&id);
-        let card = card.filter(|card| card.will_vote.is_some() && !has_come);
-        card.ok_or_else(|| Error::NotFound(format!("node {id} is not awaited")))
-    }
-
-    async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
-        let outcome = self.service.write(Command::of(Write::Member(change)), self.deadline()).await?;
-        if outcome.result != OutcomeResult::Nothing {
-            return Err(self.service.node.unexpected("a change of a member's card"));
-        }
-        Ok(())
     }
 }

@@ -94,7 +94,7 @@ impl Service {
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
-        let members = self.known_members().into_iter().map(|member| {
+        let members = self.members.known_members().into_iter().map(|member| {
             let card = member.card.unwrap_or_else(|| MemberCard {
                 name: format!("node-{}", member.id),
                 peer_urls: vec![self.node.peer_url(&member.addr)],

@@ -12,40 +12,40 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::handle::Service;
+use super::members::Members;
 use super::view::View;
 use crate::command::{Command, Write};
 
 /// Pause between two looks at who runs which release.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Follows `view` and ends when Raft does, when there is no `service` any more, or when the
+/// Follows `view` and ends when Raft does, when the node has gone, or when the
 /// level is the highest that this node understands.
-pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
+pub(super) async fn run(members: Weak<Members>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
-        let Some(service) = service.upgrade() else { return };
-        if service.node.feature_level() >= service.node.config.feature_level {
+        let Some(members) = members.upgrade() else { return };
+        if members.node.feature_level() >= members.node.config.feature_level {
             return;
         }
-        service.raise_feature_level().await;
-        drop(service);
+        members.raise_feature_level().await;
+        drop(members);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-impl Service {
+impl Members {
     /// Asks all members what they understand, and raises the level to what all do.
     async fn raise_feature_level(&self) {
         // Meanwhile nobody joins who would not be asked: here by the lock, through another
         // leader by the term.
-        let Ok(_no_other_change) = self.members.try_lock() else { return };
+        let Ok(_no_other_change) = self.joining.try_lock() else { return };
         let view = self.consensus.view();
         if view.state != ServerState::Leader {
             return;
         }
         let term = view.vote.leader_id().term;
         let members: Vec<_> = view.membership.nodes().map(|(id, _)| *id).collect();
-        let others = members.into_iter().filter(|id| *id != self.node_id());
+        let others = members.into_iter().filter(|id| *id != self.node.id());
         let asked = others.map(|id| async move { self.probe_member(id).await.map(|it| it.feature_level) });
         let Ok(levels) = join_all(asked).await.into_iter().collect::<Result<Vec<_>, _>>() else { return };
         let level = levels.into_iter().fold(self.node.config.feature_level, u8::min);

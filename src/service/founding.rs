@@ -9,17 +9,19 @@
 //! One member makes the cluster, which all know by its id. If it ends half way, its next run goes on with the
 //! cluster that it had begun, also if its folder is gone by then: the others know which one that was.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use openraft::errors::{InitializeError, RaftError};
 
-use super::handle::Service;
-use super::introduction::Introduction;
-use crate::NodeId;
+use super::admission::check_member;
+use super::introduction::{Introduction, unreachable};
+use super::members::Members;
 use crate::config::{Founder, Plan};
 use crate::error::Error;
 use crate::openraft_network::transport::ANY_NODE;
-use crate::store::data_dir::ClusterId;
+use crate::store::data_dir::{ClusterId, DataDirError};
+use crate::{Member, NodeId};
 
 /// All members of a plan, none of which belongs to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,19 +32,19 @@ pub struct Gathering {
     begun: Option<ClusterId>,
 }
 
-impl Service {
+impl Members {
     /// Asks all members of `plan`, of which this node is one, whether a cluster can be made of them.
     ///
     /// # Errors
     /// All obstacles, each with what to do about it.
     pub async fn gather(&self, plan: &Plan) -> Result<Gathering, Vec<String>> {
         self.check_own_freedom(plan).await.map_err(|obstacle| vec![obstacle])?;
-        let others = plan.members.iter().filter(|(id, _)| **id != self.node_id());
+        let others = plan.members.iter().filter(|(id, _)| **id != self.node.id());
         // Whoever is there: one with another id can say more than that it has another one.
         let asked =
             others.map(|(id, other)| async move { (*id, other, self.probe(ANY_NODE, &other.addr).await) });
         let (mut runs, mut obstacles) = (BTreeSet::from([self.node.suffrage.run().to_owned()]), Vec::new());
-        let mut begun: BTreeSet<_> = self.cluster_id().into_iter().collect();
+        let mut begun: BTreeSet<_> = self.node.cluster_id().into_iter().collect();
         for (id, Founder { name, addr }, answer) in join_all(asked).await {
             match answer {
                 Ok(known) => {
@@ -87,19 +89,133 @@ impl Service {
                 "this node is a member of cluster {cluster} and has lost its data folder; a leader lets it in again once a majority of the other members runs"
             ));
         }
-        let is_initialized = self.is_initialized().await.map_err(|error| error.to_string())?;
+        let is_initialized = self.node.is_initialized().await.map_err(|error| error.to_string())?;
         match self.node.data.belonging().filter(|it| is_initialized || it.adopted) {
             Some(it) => Err(format!(
                 "this node belongs to cluster {}, and no leader has told it of the members yet; start the others",
                 it.cluster_id
             )),
             // The folder keeps the id of its first start.
-            None if !plan.members.contains_key(&self.node_id()) => Err(format!(
+            None if !plan.members.contains_key(&self.node.id()) => Err(format!(
                 "this node's data folder was made when --initial-cluster had other URLs for it, of which its id {} comes; start it with an empty one",
-                self.node_id()
+                self.node.id()
             )),
             None => Ok(()),
         }
+    }
+
+    /// Makes this node, or the given ones together, a new cluster.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] when this node already belongs to a cluster,
+    /// [`Error::Invalid`] when the members make no sense.
+    pub(super) async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
+        let mine = self.node.id();
+        let already = || Error::Conflict {
+            code: "already_initialized",
+            message: format!("node {mine} already belongs to a cluster; to add nodes use /add-learner"),
+        };
+        let _one_at_a_time = self.changing.lock().await;
+        if self.node.is_initialized().await? || self.node.data.belonging().is_some_and(|it| it.adopted) {
+            return Err(already());
+        }
+        if let Some(cluster) = self.node.suffrage.claimed_by() {
+            return Err(Error::Conflict {
+                code: "already_initialized",
+                message: format!(
+                    "node {mine} is a member of cluster {cluster} and has lost its data folder; start the other members, and a leader lets it in. For another cluster, stop the members that call it and wait 30 seconds, or give it an id of its own"
+                ),
+            });
+        }
+        // An earlier attempt may have ended between the steps below: it is taken up again.
+        let founding = &self.founding;
+        let begun = self.node.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
+        let members = self.check_first_members(members, begun).await?;
+        let cluster_id = if let Some(cluster_id) = begun {
+            cluster_id
+        } else {
+            let drawn = ClusterId::random();
+            drawn.map_err(|error| Error::Internal { node: mine, reason: error.to_string() })?
+        };
+        let cluster_id = *founding.get_or_init(|| cluster_id);
+        // In the order of their ids: of two attempts at once, one comes first to the first
+        // node, and the other ends there.
+        for (id, member) in &members {
+            if *id == mine {
+                self.node.data.found(cluster_id).map_err(|error| {
+                    let is_founded = matches!(error, DataDirError::OtherCluster { .. });
+                    let internal = || Error::Internal { node: mine, reason: error.to_string() };
+                    if is_founded { already() } else { internal() }
+                })?;
+            } else {
+                let known = self.probe(*id, &member.addr).await.map_err(|error| unreachable(*id, &error))?;
+                self.invite(&known, &member.addr, cluster_id, None).await?;
+            }
+        }
+        match self.node.raft.initialize(members).await {
+            Ok(()) => {}
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Err(already()),
+            Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
+                return Err(Error::Invalid(error.to_string()));
+            }
+            Err(RaftError::Fatal(fatal)) => {
+                return Err(Error::Internal { node: mine, reason: fatal.to_string() });
+            }
+        }
+        tracing::info!(%cluster_id, "initialized a new cluster");
+        // So that the next call finds a leader, and a majority knows who the members are: the
+        // others, which were only invited, could do nothing if this node lost its folder now.
+        // Without a majority the cluster is initialized all the same.
+        let (mut view, mut applied) = (self.consensus.view.clone(), self.node.store.watch_applied());
+        let settled = async {
+            let _ = view.wait_for(|view| view.leader.is_some()).await;
+            // The leader's first entry, which comes after the one that names the members.
+            let _ = applied.wait_for(|applied| *applied > 0).await;
+        };
+        let _ = tokio::time::timeout(self.node.patience(), settled).await;
+        Ok(())
+    }
+
+    /// The members of the cluster to be founded, which may have been `begun` before.
+    async fn check_first_members(
+        &self,
+        members: Vec<(NodeId, String)>,
+        begun: Option<ClusterId>,
+    ) -> Result<BTreeMap<NodeId, Member>, Error> {
+        let mine = self.node.id();
+        if members.is_empty() {
+            let addr = self.node.addrs.advertise.clone();
+            return Ok(BTreeMap::from([(mine, Member { addr })]));
+        }
+        let mut checked = BTreeMap::new();
+        for (id, addr) in members {
+            check_member(id, &addr)?;
+            if checked.values().any(|member: &Member| member.addr == addr) {
+                return Err(Error::Invalid(format!("the address {addr} is given twice")));
+            }
+            if checked.insert(id, Member { addr }).is_some() {
+                return Err(Error::Invalid(format!("node {id} is given twice")));
+            }
+        }
+        if !checked.contains_key(&mine) {
+            return Err(Error::Invalid(format!(
+                "this is node {mine}, and it is not among the given members"
+            )));
+        }
+        for (id, member) in checked.iter().filter(|(id, _)| **id != mine) {
+            let introduction =
+                self.probe(*id, &member.addr).await.map_err(|error| unreachable(*id, &error))?;
+            let begun = begun.map(|cluster_id| cluster_id.to_string());
+            if introduction.initialized
+                || (introduction.cluster_id.is_some() && introduction.cluster_id != begun)
+            {
+                return Err(Error::Conflict {
+                    code: "already_initialized",
+                    message: format!("node {id} at {} already belongs to a cluster", member.addr),
+                });
+            }
+        }
+        Ok(checked)
     }
 }
 

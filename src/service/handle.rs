@@ -1,20 +1,21 @@
 //! The cheap clone that the fronts hold, and the parts behind it.
 
+use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::application::Application;
 use super::archivist::progress::Progress;
-use super::candidacy::Candidacy;
-use super::client_addrs::ClientAddrs;
 use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::heat::Heat;
+use super::introduction::{Greeting, Introduction};
 use super::load::Load;
 use super::local::LocalNode;
+use super::members::Members;
 use super::moments::Moments;
 use super::passwords::Passwords;
 use super::readiness::Contact;
@@ -28,10 +29,11 @@ use crate::config::Limits;
 use crate::error::Error;
 use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
-use crate::openraft_network::forward::{ForwardRequest, ForwardResponse};
+use crate::openraft_network::forward::{
+    ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
+};
 use crate::openraft_network::inbound::Sender;
 use crate::store::Allowance;
-use crate::store::data_dir::ClusterId;
 use crate::visits::Visits;
 use crate::watch::WatchHub;
 
@@ -42,6 +44,7 @@ const MAX_TOKEN_BYTES: usize = 256;
 pub struct Service {
     pub(super) node: Arc<LocalNode>,
     pub(crate) consensus: Arc<Consensus>,
+    pub(crate) members: Arc<Members>,
     /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
     pub(super) signed_tokens: Option<SignedTokens>,
     /// Users' limits and the access log, if there are any.
@@ -61,16 +64,6 @@ pub struct Service {
     pub(super) exports: Arc<Semaphore>,
     /// Looks at the archive.
     pub(super) surveys: Arc<Surveys>,
-    /// The cluster that this node began to found.
-    pub(super) founding: OnceLock<ClusterId>,
-    /// One change of the membership at a time on the leader.
-    pub(super) management: tokio::sync::Mutex<()>,
-    /// Held while the members are asked for their releases, and while there may be another one.
-    pub(super) members: tokio::sync::Mutex<()>,
-    pub(super) client_addrs: ClientAddrs,
-    pub(super) candidacy: Candidacy,
-    /// When it was last logged that another node has another secret.
-    pub(super) warned_of_secret: Mutex<Option<Instant>>,
     pub(super) counters: Arc<RequestCounters>,
     pub(super) started: Instant,
     /// When this node had reached which revision.
@@ -172,19 +165,6 @@ impl Service {
         self.node.can_read()
     }
 
-    /// True if this node is a member of a cluster, as of the last log entry that it has applied.
-    pub fn is_member(&self) -> bool {
-        self.node.is_member()
-    }
-
-    /// True if this node's Raft log or state holds anything, as that of each member does.
-    ///
-    /// # Errors
-    /// When Raft has stopped.
-    pub async fn is_initialized(&self) -> Result<bool, Error> {
-        self.node.is_initialized().await
-    }
-
     /// True if this node leads, as far as it knows without asking anyone.
     pub fn is_leader(&self) -> bool {
         self.consensus.is_leader()
@@ -216,5 +196,32 @@ impl Service {
     /// Carries out what a peer forwarded. Never forwards again.
     pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
         self.consensus.handle_forwarded(sender, request).await
+    }
+
+    /// The URLs at which clients reach the members over HTTP, as far as this node knows them.
+    pub fn http_urls(&self) -> Vec<String> {
+        self.members.http_urls()
+    }
+
+    /// Accepts an invitation, if `greeting` has one, and says who this node is.
+    pub async fn introduce(&self, greeting: Greeting) -> Result<Introduction, Error> {
+        self.members.introduce(greeting).await
+    }
+
+    /// Has the leader take a node in that asks for it.
+    pub async fn take_in(&self, application: Application) -> ManageResponse {
+        self.members.take_in(application).await
+    }
+
+    /// Carries out a management call that a peer forwarded. Never forwards again.
+    pub async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
+        let done = if let ManageRequest::Fingerprint { at } = request {
+            Ok(ManageResponse::Fingerprint(self.fingerprint(at).await))
+        } else if let ManageRequest::SendState { to, past } = request {
+            self.send_state(to, past).await.map(|()| ManageResponse::Done)
+        } else {
+            self.members.manage_here(request, self.node.patience()).await
+        };
+        done.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
     }
 }

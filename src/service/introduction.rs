@@ -17,7 +17,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
-use super::handle::Service;
+use super::members::Members;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, Purpose};
 use crate::openraft_network::wire::JSON;
@@ -151,7 +151,7 @@ fn is_proven(expected: Hmac<Sha256>, given: Option<&str>) -> bool {
     given.is_some_and(|given| expected.verify_slice(&given).is_ok())
 }
 
-impl Service {
+impl Members {
     /// Accepts an invitation, if `greeting` has one, and says who this node is.
     ///
     /// # Errors
@@ -186,15 +186,15 @@ impl Service {
                 Error::Conflict { code, message: error.to_string() }
             })?;
         }
-        let initialized = self.is_initialized().await?;
+        let initialized = self.node.is_initialized().await?;
         let belonging = self.node.data.belonging();
         let mut introduction = Introduction {
-            node_id: self.node_id(),
+            node_id: self.node.id(),
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
             initialized,
             feature_level: self.node.config.feature_level,
             run: self.node.suffrage.run().to_owned(),
-            seeks_vote: self.candidacy.seeks(),
+            seeks_vote: self.promotion.seeks(),
             holding: self.holding(),
             abstains: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
@@ -280,7 +280,7 @@ impl Service {
 
     /// The nodes among `members` that answer, and this one.
     pub(super) async fn reachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let mine = self.node_id();
+        let mine = self.node.id();
         let probes = members
             .iter()
             .map(|id| async move { (*id == mine || self.probe_member(*id).await.is_ok()).then_some(*id) });

@@ -14,8 +14,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
-use super::handle::Service;
 use super::introduction::{Introduction, unreachable};
+use super::members::Members;
 use super::view::View;
 use crate::NodeId;
 use crate::error::Error;
@@ -27,8 +27,8 @@ use crate::store::data_dir::LogPosition;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Lets members in that say that they belong to no cluster. Ends when Raft does, or when
-/// there is no `service` any more.
-pub(super) async fn run(service: Weak<Service>, transport: Transport, mut view: watch::Receiver<View>) {
+/// the node has gone.
+pub(super) async fn run(members: Weak<Members>, transport: Transport, mut view: watch::Receiver<View>) {
     // Members of which the log says already that they can't be let in.
     let mut outside = BTreeSet::new();
     loop {
@@ -36,11 +36,11 @@ pub(super) async fn run(service: Weak<Service>, transport: Transport, mut view: 
             strangers = transport.strangers() => strangers,
             _ = view.wait_for(|_| false) => return,
         };
-        let Some(service) = service.upgrade() else { return };
-        let membership = service.consensus.view().membership;
-        for id in strangers.into_iter().filter(|_| service.is_leader()) {
+        let Some(members) = members.upgrade() else { return };
+        let membership = members.consensus.view().membership;
+        for id in strangers.into_iter().filter(|_| members.consensus.is_leader()) {
             let Some(member) = membership.get_node(&id) else { continue };
-            match service.let_back_in(id, &member.addr).await {
+            match members.let_back_in(id, &member.addr).await {
                 Ok(was_outside) => {
                     outside.remove(&id);
                     if was_outside {
@@ -58,12 +58,12 @@ pub(super) async fn run(service: Weak<Service>, transport: Transport, mut view: 
                 }
             }
         }
-        drop(service);
+        drop(members);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-impl Service {
+impl Members {
     /// Lets member `id` at `addr` in if its folder is empty, and tells whether it was.
     async fn let_back_in(&self, id: NodeId, addr: &str) -> Result<bool, Error> {
         let known = self.probe(id, addr).await.map_err(|error| unreachable(id, &error))?;
@@ -79,14 +79,14 @@ impl Service {
     /// take part in this node's cluster.
     pub(super) async fn let_in(&self, known: &Introduction, addr: &str) -> Result<(), Error> {
         let not_leader =
-            || Error::NotLeader { node: self.node_id(), leader: self.consensus.view().leader_addr() };
+            || Error::NotLeader { node: self.node.id(), leader: self.consensus.view().leader_addr() };
         // After the introduction, so that an earlier run of the node can't have had a part in it.
         self.consensus.read_index.get_as_leader().await.map_err(|error| match error {
             ForwardError::NotLeader { .. } | ForwardError::NotMember => not_leader(),
             ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => Error::unavailable(reason),
         })?;
         let vote = self.node.raft.metrics().borrow_watched().vote;
-        let leads = vote.is_committed() && vote.leader_id().node_id == self.node_id();
+        let leads = vote.is_committed() && vote.leader_id().node_id == self.node.id();
         // The log as it is after that: all that the node once confirmed to this leader is in it.
         let (true, Some(last), Some(belonging)) = (leads, self.node.log.end(), self.node.data.belonging())
         else {

@@ -41,7 +41,7 @@ pub struct Addrs {
 
 impl Addrs {
     /// The address at which clients of etcd reach the node over gRPC, if it serves them.
-    pub(super) fn advertised_grpc(&self) -> Option<String> {
+    pub(crate) fn advertised_grpc(&self) -> Option<String> {
         self.grpc.map(|bound| at_port(&self.advertise, bound.port()))
     }
 }
@@ -68,42 +68,42 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    pub(super) fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.data.node_id()
     }
 
     /// The secret that members and management calls must show, if there is one.
-    pub(super) fn secret(&self) -> Option<&str> {
+    pub(crate) fn secret(&self) -> Option<&str> {
         self.config.cluster_secret.as_ref().map(Secret::expose)
     }
 
     /// The answer to a request that has failed on this node, through no fault of its own.
-    pub(super) fn internal(&self, reason: impl Display) -> Error {
+    pub(crate) fn internal(&self, reason: impl Display) -> Error {
         Error::Internal { node: self.id(), reason: reason.to_string() }
     }
 
     /// Raft's figures, as they are now.
-    pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {
+    pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
     }
 
     /// The cluster that this node belongs to, 16 hexadecimal digits.
-    pub(super) fn cluster_id(&self) -> Option<String> {
+    pub(crate) fn cluster_id(&self) -> Option<String> {
         self.data.belonging().map(|it| it.cluster_id.to_string())
     }
 
     /// The revision of this node's data.
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.store.store().revision()
     }
 
     /// The feature level that all members have agreed on.
-    pub(super) fn feature_level(&self) -> u8 {
+    pub(crate) fn feature_level(&self) -> u8 {
         self.store.store().feature_level()
     }
 
     /// True if this node is a member of a cluster, as of the last log entry that it has applied.
-    pub(super) fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.store.has_member(self.id())
     }
 
@@ -124,32 +124,32 @@ impl LocalNode {
     }
 
     /// How long a request may take, unless its caller waits less.
-    pub(super) fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         self.config.limits.request_timeout
     }
 
     /// When such a request must be answered if it begins now.
-    pub(super) fn deadline(&self) -> Deadline {
+    pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(self.patience())
     }
 
     /// Sizes that requests must keep.
-    pub(super) fn limits(&self) -> &Limits {
+    pub(crate) fn limits(&self) -> &Limits {
         &self.config.limits
     }
 
     /// The URL at which members reach one of them.
-    pub(super) fn peer_url(&self, addr: &str) -> String {
+    pub(crate) fn peer_url(&self, addr: &str) -> String {
         url(self.config.tls.peers.is_on(), addr)
     }
 
     /// The URL at which clients reach a member that is configured as this one is.
-    pub(super) fn client_url(&self, addr: &str) -> String {
+    pub(crate) fn client_url(&self, addr: &str) -> String {
         url(self.config.tls.clients.is_on(), addr)
     }
 
     /// The raised alarms that this node knows of. It makes no difference here who raised them.
-    pub(super) fn known_alarms(&self) -> Vec<Alarm> {
+    pub(crate) fn known_alarms(&self) -> Vec<Alarm> {
         let named = |alarm: Alarm| match alarm.kind {
             AlarmKind::LowDisk => Alarm { kind: AlarmKind::NoSpace, ..alarm },
             AlarmKind::NoSpace | AlarmKind::Corrupt => alarm,
@@ -160,7 +160,7 @@ impl LocalNode {
 
     /// Refuses a read of data that may be damaged. After the state is as recent as it must be:
     /// whoever was told that the alarm is raised reads nothing any more.
-    pub(super) fn refuse_if_corrupt(&self) -> Result<(), Error> {
+    pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Error> {
         match self.store.store().alarm_of(AlarmKind::Corrupt) {
             Some(Alarm { member, .. }) => Err(Error::Corrupt { member }),
             None => Ok(()),
@@ -168,7 +168,7 @@ impl LocalNode {
     }
 
     /// True if `command` repeats one whose outcome is known.
-    pub(super) fn is_remembered(&self, command: &Command) -> bool {
+    pub(crate) fn is_remembered(&self, command: &Command) -> bool {
         let token = command.idempotency.as_ref().map(|idempotency| &idempotency.token);
         token.is_some_and(|token| self.store.remembers(token).unwrap_or(true))
     }
@@ -177,13 +177,13 @@ impl LocalNode {
     ///
     /// # Errors
     /// Its trouble with its storage.
-    pub(super) fn can_read(&self) -> Result<(), Error> {
+    pub(crate) fn can_read(&self) -> Result<(), Error> {
         let found = self.store.store().get(PROBED_KEY, None);
         found.map(drop).map_err(|error| self.why_not_read(error))
     }
 
     /// The answer to a read that failed; damage that it has met is taken note of.
-    pub(super) fn why_not_read(&self, error: ReadError) -> Error {
+    pub(crate) fn why_not_read(&self, error: ReadError) -> Error {
         if let ReadError::Storage(error) = &error {
             self.store.note_damage(error);
         }
@@ -193,7 +193,7 @@ impl LocalNode {
     /// Runs a read that may take thousands of keys from disk: not on a thread that serves
     /// others, few at a time, and not past the deadline or for a caller that is gone. It may
     /// be begun anew; see [`super::scans`].
-    pub(super) async fn scan<T: Send + 'static>(
+    pub(crate) async fn scan<T: Send + 'static>(
         &self,
         asker: Holder,
         deadline: Deadline,
@@ -209,12 +209,12 @@ impl LocalNode {
         }
     }
 
-    pub(super) fn state_machine_stopped(&self) -> Error {
+    pub(crate) fn state_machine_stopped(&self) -> Error {
         Error::Internal { node: self.id(), reason: "the state machine stopped".to_owned() }
     }
 
     /// An answer to `asked` that the state machine never gives.
-    pub(super) fn unexpected(&self, asked: &str) -> Error {
+    pub(crate) fn unexpected(&self, asked: &str) -> Error {
         Error::Internal {
             node: self.id(),
             reason: format!("the state machine answered {asked} with something else"),
@@ -222,7 +222,7 @@ impl LocalNode {
     }
 
     /// The answer to a command that every replica refused at `revision`.
-    pub(super) fn refusal(&self, rejection: Rejection, revision: i64) -> Error {
+    pub(crate) fn refusal(&self, rejection: Rejection, revision: i64) -> Error {
         match rejection {
             Rejection::ConditionFailed { mod_revision } => Error::ConditionFailed { mod_revision, revision },
             Rejection::IdempotencyMismatch => Error::IdempotencyMismatch,
@@ -254,7 +254,7 @@ impl LocalNode {
 }
 
 /// The URL of a member, with TLS or without.
-pub(super) fn url(speaks_tls: bool, addr: &str) -> String {
+pub(crate) fn url(speaks_tls: bool, addr: &str) -> String {
     let scheme = if speaks_tls { "https" } else { "http" };
     format!("{scheme}://{addr}")
 }

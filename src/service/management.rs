@@ -12,12 +12,20 @@ use super::handle::Service;
 use super::heat::LoadByPrefix;
 use super::introduction::Introduction;
 use super::load::Place;
-use super::status::{Members, SnapshotInfo, StateHash, Status};
+use super::member_list::ClusterMember;
+use super::members::status::Status;
+use super::status::{ClusterStatus, SnapshotInfo, StateHash};
 use crate::NodeId;
 use crate::access::Request;
+use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+
+/// The most members that may be awaited: the leader calls each of them.
+const MAX_AWAITED: usize = 100;
+/// The longest URL.
+const MAX_URL_BYTES: usize = 1_024;
 
 impl Service {
     /// Whether callers are asked who they are, as far as this node knows.
@@ -57,7 +65,7 @@ impl Caller {
     /// [`Error::Invalid`] when the members make no sense.
     pub async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
         let _place = self.ask_for_work(Request::Manage).await?;
-        self.service.init(members).await
+        self.service.members.init(members).await
     }
 
     /// Adds a learner and waits until it has caught up.
@@ -66,7 +74,7 @@ impl Caller {
     /// [`Error::CatchUp`] when it takes too long: the learner stays and goes on.
     pub async fn add_learner(&self, id: NodeId, addr: String) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.add_learner(id, addr, self.patience()).await
+        self.service.members.add_learner(id, addr, self.patience()).await
     }
 
     /// Adds the node at `addr` as a learner and waits until it has caught up, and votes if it is to.
@@ -77,7 +85,7 @@ impl Caller {
     /// itself.
     pub async fn add_member(&self, id: Option<NodeId>, addr: String, votes: bool) -> Result<NodeId, Error> {
         let _place = self.may_change_members().await?;
-        self.service.add_member(id, addr, votes, self.patience()).await
+        self.service.members.add_member(id, addr, votes, self.patience()).await
     }
 
     /// Makes exactly `voters` the voters.
@@ -87,7 +95,7 @@ impl Caller {
     /// reachable and `force` is off.
     pub async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.change_membership(voters, force, self.patience()).await
+        self.service.members.change_membership(voters, force, self.patience()).await
     }
 
     /// Makes a learner that has caught up a voter.
@@ -96,7 +104,7 @@ impl Caller {
     /// When it is no learner or is too far behind.
     pub async fn promote(&self, id: NodeId) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.promote(id, self.patience()).await
+        self.service.members.promote(id, self.patience()).await
     }
 
     /// Removes a voter or learner.
@@ -106,7 +114,7 @@ impl Caller {
     /// reachable and `force` is off.
     pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.remove_member(id, None, force, self.patience()).await
+        self.service.members.remove_member(id, None, force, self.patience()).await
     }
 
     /// Removes a member, whose vote `successor` gets in the same change: a learner that has caught up.
@@ -115,7 +123,7 @@ impl Caller {
     /// As [`Self::remove_member`], and when the successor can't vote yet.
     pub async fn replace_member(&self, id: NodeId, successor: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
-        self.service.remove_member(id, Some(successor), force, self.patience()).await
+        self.service.members.remove_member(id, Some(successor), force, self.patience()).await
     }
 
     /// Hands leadership over, to a voter that suits if none is named; answers the new leader.
@@ -124,7 +132,7 @@ impl Caller {
     /// When there is nobody to take it, or nobody does in time.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let _place = self.may_change_members().await?;
-        self.service.transfer_leader(to, self.patience()).await
+        self.service.members.transfer_leader(to, self.patience()).await
     }
 
     /// Asks the node at `addr` who it is.
@@ -133,7 +141,7 @@ impl Caller {
     /// When it does not answer, or can't become a member.
     pub async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
         let _place = self.ask_for_work(Request::Manage).await?;
-        self.service.identify(addr).await
+        self.service.members.identify(addr).await
     }
 
     /// Builds a snapshot on the node that is asked and purges the log behind it.
@@ -149,9 +157,9 @@ impl Caller {
     ///
     /// # Errors
     /// When that is not allowed; unreachable members are part of the answer.
-    pub async fn members(&self) -> Result<Members, Error> {
+    pub async fn members(&self) -> Result<ClusterStatus, Error> {
         let _place = self.ask_for_work(Request::Look).await?;
-        self.service.members(self.patience()).await
+        self.service.cluster_status(self.patience()).await
     }
 
     /// The account that the node which is asked gives of itself.
@@ -212,5 +220,81 @@ impl Caller {
     /// When not.
     pub async fn may_operate(&self) -> Result<(), Error> {
         self.ask(Request::Operate).await.map(drop)
+    }
+
+    /// All members in the order of their ids, with those that are to come, as recent as `consistency`
+    /// demands.
+    ///
+    /// # Errors
+    /// When no leader confirms in time.
+    pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
+        self.look(Request::Look, consistency, self.deadline()).await?;
+        let membership = self.service.consensus.view().membership;
+        self.service.members.hear_of(&membership).await;
+        let mut members = self.service.members.known_members();
+        members.extend(self.service.members.awaited_members());
+        members.sort_by_key(|member| member.id);
+        Ok(members)
+    }
+
+    /// Notes that a member is to come, which others will reach at `url` and which is to vote if it `votes`.
+    /// Answers its id and its card.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when the URL is too long or very many members are awaited, and as a write.
+    pub async fn await_member(&self, url: &str, votes: bool) -> Result<(NodeId, MemberCard), Error> {
+        let _place = self.may_change_members().await?;
+        let awaited =
+            self.service.members.member_cards().values().filter(|card| card.will_vote.is_some()).count();
+        if awaited >= MAX_AWAITED || url.len() > MAX_URL_BYTES {
+            return Err(Error::Invalid(format!(
+                "{awaited} members are awaited, and the URL has {} bytes; at most {MAX_AWAITED} and {MAX_URL_BYTES} are possible",
+                url.len()
+            )));
+        }
+        let peer_urls = vec![url.to_owned()];
+        let id = member_id(&peer_urls);
+        let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
+        self.write_card(MemberChange::Write { id, card: card.clone() }).await?;
+        tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");
+        Ok((id, card))
+    }
+
+    /// Notes that the awaited member `id` will be reached at another URL.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when none of this id is awaited, and as [`Self::await_member`].
+    pub async fn await_elsewhere(&self, id: NodeId, url: &str) -> Result<(), Error> {
+        let _place = self.may_change_members().await?;
+        let card = self.awaited(id)?;
+        let peer_urls = vec![url.to_owned()];
+        self.write_card(MemberChange::Write { id, card: MemberCard { peer_urls, ..card } }).await
+    }
+
+    /// Awaits the member `id` no longer.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when it was not awaited, and as a write.
+    pub async fn give_up_awaiting(&self, id: NodeId) -> Result<(), Error> {
+        let _place = self.may_change_members().await?;
+        self.awaited(id)?;
+        self.write_card(MemberChange::Remove { id }).await
+    }
+
+    /// The card of an awaited member.
+    fn awaited(&self, id: NodeId) -> Result<MemberCard, Error> {
+        // One that has come may not have written its own yet.
+        let has_come = self.service.consensus.view().membership.get_node(&id).is_some();
+        let card = self.service.members.member_cards().remove(&id);
+        let card = card.filter(|card| card.will_vote.is_some() && !has_come);
+        card.ok_or_else(|| Error::NotFound(format!("node {id} is not awaited")))
+    }
+
+    async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
+        let outcome = self.service.write(Command::of(Write::Member(change)), self.deadline()).await?;
+        if outcome.result != OutcomeResult::Nothing {
+            return Err(self.service.node.unexpected("a change of a member's card"));
+        }
+        Ok(())
     }
 }

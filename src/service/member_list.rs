@@ -11,13 +11,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use super::caller::Caller;
-use super::consistency::Consistency;
-use super::handle::Service;
-use super::status::at_port_of;
-use crate::access::Request;
+use super::client_addrs::at_port_of;
+use super::members::Members;
 use crate::command::{MemberCard, place_of};
-use crate::error::Error;
 use crate::{NodeId, StoredMembership};
 
 /// How long a list waits for members that were never heard of.
@@ -46,24 +42,7 @@ impl ClusterMember {
     }
 }
 
-impl Caller {
-    /// All members in the order of their ids, with those that are to come, as recent as `consistency`
-    /// demands.
-    ///
-    /// # Errors
-    /// When no leader confirms in time.
-    pub async fn member_list(&self, consistency: Consistency) -> Result<Vec<ClusterMember>, Error> {
-        self.look(Request::Look, consistency, self.deadline()).await?;
-        let membership = self.service.consensus.view().membership;
-        self.service.hear_of(&membership).await;
-        let mut members = self.service.known_members();
-        members.extend(self.service.awaited_members());
-        members.sort_by_key(|member| member.id);
-        Ok(members)
-    }
-}
-
-impl Service {
+impl Members {
     /// All members in the order of their ids, as far as this node has heard of them.
     pub(super) fn known_members(&self) -> Vec<ClusterMember> {
         let membership = self.consensus.view().membership;
@@ -71,7 +50,7 @@ impl Service {
         let mut cards = self.member_cards();
         let listed = membership.nodes().map(|(id, member)| {
             // This node knows its own before the others do.
-            let own = (*id == self.node_id()).then(|| self.own_card(&member.addr)).flatten();
+            let own = (*id == self.node.id()).then(|| self.own_card(&member.addr)).flatten();
             ClusterMember {
                 id: *id,
                 addr: member.addr.clone(),
@@ -85,7 +64,7 @@ impl Service {
     }
 
     /// The members that are to come.
-    fn awaited_members(&self) -> Vec<ClusterMember> {
+    pub(super) fn awaited_members(&self) -> Vec<ClusterMember> {
         let membership = self.consensus.view().membership;
         let is_there = |id, addr: &str| {
             membership.get_node(&id).is_some() || membership.nodes().any(|(_, member)| member.addr == addr)
@@ -114,32 +93,32 @@ impl Service {
         });
         let urls: Vec<_> = urls.collect();
         if is_new {
-            let service = Arc::clone(self);
-            self.node.runtime.spawn(async move { service.hear_of(&view.membership).await });
+            let members = Arc::clone(self);
+            self.node.runtime.spawn(async move { members.hear_of(&view.membership).await });
         }
         urls
     }
 
     /// Asks members for their status, if it is time to: in the background, unless
     /// one was never heard of.
-    async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
+    pub(super) async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
         let addrs = &self.client_addrs;
-        let status = self.status();
-        addrs.remember(status.node_id, status.client_addr(), status.client_http_addr());
+        let own = &self.node.addrs;
+        addrs.remember(self.node.id(), &own.advertise, &own.http.to_string(), own.advertised_grpc());
         let ids: Vec<_> = membership.nodes().map(|(id, _)| *id).collect();
         let (due, is_new) = addrs.due(&ids, Instant::now());
         let due: Vec<_> = due
             .into_iter()
-            .filter(|id| *id != self.node_id())
+            .filter(|id| *id != self.node.id())
             .filter_map(|id| Some((id, membership.get_node(&id)?.addr.clone())))
             .collect();
         if due.is_empty() {
             return;
         }
-        let service = Arc::clone(self);
+        let members = Arc::clone(self);
         let asking = self.node.runtime.spawn(async move {
             // Their answers are remembered where they arrive.
-            join_all(due.iter().map(|(id, addr)| service.status_of(*id, addr))).await;
+            join_all(due.iter().map(|(id, addr)| members.status_of(*id, addr))).await;
         });
         if is_new {
             let _ = tokio::time::timeout(PATIENCE, asking).await;

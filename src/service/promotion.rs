@@ -10,42 +10,36 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::cluster::{coming_voters, lacks_little};
-use super::handle::Service;
+use super::members::Members;
+use super::members::progress::{coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
 /// Pause between two looks at how far the learner is.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks for as long as the node is to, and ends when there is no `service` any more.
-pub(super) async fn run(service: Weak<Service>, mut seeking: watch::Receiver<bool>) {
+/// Asks for as long as the node is to, and ends when the node has gone.
+pub(super) async fn run(members: Weak<Members>, mut seeking: watch::Receiver<bool>) {
     // The obstacle that the log has told of last.
     let mut told = String::new();
     while seeking.wait_for(|seeks| *seeks).await.is_ok() {
-        let Some(service) = service.upgrade() else { return };
-        if let Err(error) = service.ask_for_vote().await {
+        let Some(members) = members.upgrade() else { return };
+        if let Err(error) = members.ask_for_vote().await {
             let obstacle = error.to_string();
             if obstacle != told {
                 tracing::info!("this learner has no vote yet and goes on asking: {obstacle}");
                 told = obstacle;
             }
         }
-        drop(service);
+        drop(members);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-impl Service {
-    /// Notes whether this node is to ask for a vote once it has everything.
-    pub(super) fn seek_vote(&self, seeks: bool) -> Result<(), Error> {
-        let noted = self.candidacy.set(seeks);
-        noted.map_err(|error| self.node.internal(error))
-    }
-
+impl Members {
     /// Asks for a vote if this is a learner that has everything, and for no more once it has one.
     async fn ask_for_vote(&self) -> Result<(), Error> {
-        let id = self.node_id();
+        let id = self.node.id();
         let membership = self.consensus.view().membership;
         let applied = self.node.store.applied_index().load(Ordering::Acquire);
         // A membership that is not committed may be taken back.

@@ -3,14 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use parking_lot::Mutex;
-
 #[cfg(not(feature = "simulation"))]
 use super::archive_check;
 use super::archivist::progress::Progress;
 use super::archivist::{Desk, Parts};
-use super::candidacy::Candidacy;
-use super::client_addrs::ClientAddrs;
 use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::handle::Service;
@@ -18,14 +14,14 @@ use super::heat::Heat;
 use super::lease::RenewByConsensus;
 use super::load::Load;
 use super::local::LocalNode;
+use super::members::Members;
 use super::moments::Moments;
 use super::passwords::Passwords;
 use super::renewals::{RenewalQueue, Renewals};
 use super::retention::Retention;
 use super::surveys::Surveys;
 use super::{
-    SignedTokens, archivist, cards, compactor, etcd_export, feature_level, integrity, joining, joint, lessor,
-    moments, peers, promotion, quota, snapshots, space,
+    SignedTokens, archivist, compactor, etcd_export, integrity, lessor, moments, quota, snapshots, space,
 };
 use crate::config::ArchiveConfig;
 use crate::inflight::InflightBytes;
@@ -54,7 +50,7 @@ impl Service {
         let load =
             Load::new(data.node_id(), config.limits.max_inflight_requests, &config.limits.rates, &inflight);
         let (renewals, renewal_queue) = Renewals::new(data.node_id());
-        let candidacy = Candidacy::of(data);
+        let members = Members::start(&consensus);
         let moments = Moments::open(data.root());
         let allowance = Arc::new(Allowance::of(config.quota_bytes));
         let service = Arc::new(Self {
@@ -65,6 +61,7 @@ impl Service {
             allowance,
             inflight,
             consensus,
+            members,
             renewals,
             watch,
             load,
@@ -73,12 +70,6 @@ impl Service {
             operator_token: OnceLock::new(),
             exports: etcd_export::places(),
             surveys: Arc::new(Surveys::default()),
-            founding: OnceLock::new(),
-            management: tokio::sync::Mutex::new(()),
-            members: tokio::sync::Mutex::new(()),
-            client_addrs: ClientAddrs::default(),
-            candidacy,
-            warned_of_secret: Mutex::default(),
             counters,
             started: Instant::now(),
             moments,
@@ -122,8 +113,6 @@ impl Service {
         service.node.runtime.spawn(space::run(weak.clone()));
         service.node.runtime.spawn(quota::run(weak.clone(), service.consensus.view.clone()));
         service.node.runtime.spawn(snapshots::run(weak.clone(), service.retention));
-        service.node.runtime.spawn(feature_level::run(weak.clone(), service.consensus.view.clone()));
-        service.node.runtime.spawn(cards::run(weak.clone(), service.consensus.view.clone()));
         if let Some(kept) = service.node.config.kept_history {
             service.node.runtime.spawn(compactor::run(weak.clone(), kept, service.consensus.view.clone()));
         }
@@ -137,17 +126,6 @@ impl Service {
             ));
         }
         integrity::start(service);
-        service.node.runtime.spawn(promotion::run(weak.clone(), service.candidacy.watch()));
-        service.node.runtime.spawn(joining::run(
-            weak,
-            service.node.transport.clone(),
-            service.consensus.view.clone(),
-        ));
-        service.node.runtime.spawn(joint::run(service.node.raft.clone(), service.consensus.view.clone()));
-        service
-            .node
-            .runtime
-            .spawn(peers::run(service.node.transport.clone(), service.consensus.view.clone()));
     }
 }
 

@@ -11,147 +11,16 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::handle::Service;
-use crate::command::Alarm;
+use super::members::status::{RaisedAlarm, Status};
 use crate::error::Error;
 use crate::metrics::resident_bytes;
-use crate::openraft_network::forward::{ManageRequest, ManageResponse};
-use crate::openraft_network::inbound::Refusal;
-use crate::openraft_network::transport::Purpose;
-use crate::openraft_network::wire::JSON;
 pub(super) use crate::store::apply::with_rules;
 use crate::{NodeId, TypeConfig};
 
-/// How long a peer may take to tell its status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a snapshot that was asked for may take to be built.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait before a snapshot is asked for again.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(2);
-
-/// One node's own account of itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Status {
-    /// The node's id.
-    pub node_id: NodeId,
-    /// The cluster it belongs to, 16 hexadecimal digits.
-    pub cluster_id: Option<String>,
-    /// The release.
-    pub version: String,
-    /// The feature level that all members of the cluster have agreed on.
-    #[serde(default)]
-    pub feature_level: u8,
-    /// The address at which peers reach it.
-    pub addr: String,
-    /// The address at which clients reach it.
-    pub http_addr: String,
-    /// The address at which clients of etcd reach it over gRPC; absent if it does not serve them.
-    pub grpc_addr: Option<String>,
-    /// `leader`, `follower`, `candidate`, `learner` or `uninitialized`.
-    pub role: String,
-    /// The current term.
-    pub term: u64,
-    /// The leader, as long as it is confirmed that it leads and this node hears it.
-    pub leader_id: Option<NodeId>,
-    /// True if it would answer a linearizable read now.
-    pub ready: bool,
-    /// Why it would not.
-    pub not_ready_reason: Option<String>,
-    /// Index of the last entry in its log.
-    pub last_log_index: Option<u64>,
-    /// Index of the last entry that it knows to be committed.
-    pub committed_index: Option<u64>,
-    /// Index of the last entry that it has applied.
-    pub applied_index: Option<u64>,
-    /// Index of the last entry in its snapshot.
-    pub snapshot_index: Option<u64>,
-    /// Index of the last entry that was purged from its log.
-    pub purged_index: Option<u64>,
-    /// The revision of its data.
-    pub revision: i64,
-    /// The newest compacted revision; zero when nothing was compacted.
-    pub compacted_revision: i64,
-    /// Hash over all changes up to `revision`, and over users and roles, 16 hexadecimal digits:
-    /// replicas that have applied the same agree on it.
-    pub state_hash: String,
-    /// Bytes of its data on disk.
-    pub data_bytes: u64,
-    /// Bytes that are free on the disk of its data folder.
-    #[serde(default)]
-    pub disk_free_bytes: u64,
-    /// Bytes of that disk.
-    #[serde(default)]
-    pub disk_total_bytes: u64,
-    /// Free bytes below which the cluster refuses what adds data.
-    #[serde(default)]
-    pub disk_reserve_bytes: u64,
-    /// Bytes of memory in use.
-    pub resident_bytes: u64,
-    /// Seconds since it started.
-    pub uptime_seconds: u64,
-    /// The raised alarms that it knows of.
-    #[serde(default)]
-    pub alarms: Vec<RaisedAlarm>,
-    /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub certificate_days: Option<i64>,
-    /// How its data is damaged, or differs from that of other members; absent if neither is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
-    /// When its damaged data was given up last, to be sent anew by the others, in milliseconds of Unix time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rebuilt_ms: Option<u64>,
-    /// How another cluster was made of what a member had, which has left this one; absent if none is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub superseded: Option<String>,
-}
-
-impl Status {
-    /// The address at which clients of etcd reach the node: without a listener of their own they are
-    /// served in JSON beside all others.
-    pub(super) fn client_addr(&self) -> String {
-        match &self.grpc_addr {
-            Some(addr) => addr.clone(),
-            None => at_port_of(&self.addr, &self.http_addr),
-        }
-    }
-
-    /// The address at which clients reach the node over HTTP.
-    pub(super) fn client_http_addr(&self) -> String {
-        reached_at(&self.addr, &self.http_addr)
-    }
-}
-
-/// The address at which clients reach a node that listens to them at `http_addr`. Where that is also the
-/// port for its peers, or everywhere, its host is the one in their `addr`.
-fn reached_at(addr: &str, http_addr: &str) -> String {
-    let at_host_of_peers = at_port_of(addr, http_addr);
-    let is_everywhere = ["0.0.0.0:", "[::]:"].into_iter().any(|host| http_addr.starts_with(host));
-    if is_everywhere || at_host_of_peers == addr { at_host_of_peers } else { http_addr.to_owned() }
-}
-
-/// The host of `addr` with the port of `other`.
-pub(super) fn at_port_of(addr: &str, other: &str) -> String {
-    match (addr.rsplit_once(':'), other.rsplit_once(':')) {
-        (Some((host, _)), Some((_, port))) => format!("{host}:{port}"),
-        _ => other.to_owned(),
-    }
-}
-
-/// An alarm that is raised.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RaisedAlarm {
-    /// The member that it is about; any number.
-    pub member_id: u64,
-    /// `NOSPACE` or `CORRUPT`.
-    pub alarm: String,
-}
-
-impl RaisedAlarm {
-    /// An alarm as it is told.
-    pub fn of(Alarm { kind, member }: Alarm) -> Self {
-        Self { member_id: member, alarm: kind.to_string() }
-    }
-}
 
 /// One member as the answering node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -178,7 +47,8 @@ pub struct MemberStatus {
 
 /// The cluster as the answering node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Members {
+#[schema(as = Members)]
+pub struct ClusterStatus {
     /// The cluster, 16 hexadecimal digits.
     pub cluster_id: Option<String>,
     /// The leader; absent if it is not confirmed, or did not answer.
@@ -299,12 +169,14 @@ impl Service {
     ///
     /// # Errors
     /// None today; unreachable members are part of the answer.
-    pub(super) async fn members(&self, patience: Duration) -> Result<Members, Error> {
+    pub(super) async fn cluster_status(&self, patience: Duration) -> Result<ClusterStatus, Error> {
         let view = self.consensus.view();
-        let progress = self.known_progress(patience).await;
+        let progress = self.members.known_progress(patience).await;
         let voters: std::collections::BTreeSet<_> = view.membership.voter_ids().collect();
         let nodes: Vec<_> = view.membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
-        let asked = nodes.iter().map(|(id, addr)| self.status_of(*id, addr));
+        let asked = nodes.iter().map(|(id, addr)| async move {
+            if *id == self.node.id() { Ok(self.status()) } else { self.members.status_of(*id, addr).await }
+        });
         let statuses = join_all(asked).await;
         let answers =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
@@ -329,40 +201,7 @@ impl Service {
                 error,
             }
         });
-        Ok(Members { cluster_id: self.cluster_id(), leader_id, members: members.collect() })
-    }
-
-    /// The leader's last index and each member's matching one, if a leader tells.
-    async fn known_progress(&self, patience: Duration) -> (Option<u64>, Vec<(NodeId, Option<u64>)>) {
-        if self.consensus.view().leader.is_none() {
-            return (None, Vec::new());
-        }
-        let asked =
-            tokio::time::timeout(STATUS_TIMEOUT, self.manage(ManageRequest::Replication, patience)).await;
-        match asked {
-            Ok(Ok(ManageResponse::Replication { last_log_index, matched })) => (last_log_index, matched),
-            Ok(_) | Err(_) => (None, Vec::new()),
-        }
-    }
-
-    pub(super) async fn status_of(&self, id: NodeId, addr: &str) -> Result<Status, String> {
-        if id == self.node_id() {
-            return Ok(self.status());
-        }
-        let body = bytes::Bytes::from_static(b"{}");
-        let answer = self
-            .node
-            .transport
-            .call_as(Purpose::Forward, id, addr, "/peer-status", JSON, body, STATUS_TIMEOUT)
-            .await
-            .map_err(|error| match error.code() {
-                Some(Refusal::DAMAGED_LOG) => error.reason(),
-                Some(_) | None => error.to_string(),
-            })?;
-        let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        let (addr, http_addr) = (status.client_addr(), status.client_http_addr());
-        self.client_addrs.remember(status.node_id, addr, http_addr);
-        Ok(status)
+        Ok(ClusterStatus { cluster_id: self.cluster_id(), leader_id, members: members.collect() })
     }
 
     /// Builds a snapshot on this node and purges the log behind it.
@@ -429,24 +268,6 @@ impl Service {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return false,
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_host_that_peers_use_is_told_to_clients_too() {
-        assert_eq!(at_port_of("node-1.example:21001", "0.0.0.0:21002"), "node-1.example:21002");
-        assert_eq!(at_port_of("[::1]:21001", "[::]:2379"), "[::1]:2379");
-        for (addr, http_addr, reached) in [
-            ("node-1:21001", "127.0.0.1:21001", "node-1:21001"),
-            ("node-1:21002", "0.0.0.0:21001", "node-1:21001"),
-            ("10.1.0.1:21002", "10.0.0.1:21001", "10.0.0.1:21001"),
-        ] {
-            assert_eq!(reached_at(addr, http_addr), reached);
         }
     }
 }

@@ -8,39 +8,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::{POLL, lacks_little};
-use super::handle::Service;
+use super::members::Members;
+use super::members::progress::{POLL, lacks_little};
 use crate::NodeId;
 use crate::error::Error;
-use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
 /// How long a node may take until it can lead, and then until it does.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Service {
-    /// Hands leadership to `to`, or to the most up-to-date other voter.
-    ///
-    /// # Errors
-    /// When there is no such voter or it does not take over in time.
-    pub(super) async fn transfer_leader(
-        &self,
-        to: Option<NodeId>,
-        patience: Duration,
-    ) -> Result<NodeId, Error> {
-        match self.manage(ManageRequest::TransferLeader { to }, patience).await? {
-            ManageResponse::Leader(id) => Ok(id),
-            other @ (ManageResponse::Done
-            | ManageResponse::Replication { .. }
-            | ManageResponse::Fingerprint(_)
-            | ManageResponse::Failed(_)) => {
-                Err(Error::Internal { node: self.node_id(), reason: format!("unexpected answer {other:?}") })
-            }
-        }
-    }
-
+impl Members {
     /// Passes leadership to `to`, or to whom it suits best.
     pub(super) async fn transfer_here(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
-        let mine = self.node_id();
+        let mine = self.node.id();
         let membership = self.consensus.view().membership;
         let others: BTreeSet<_> = membership.voter_ids().filter(|id| *id != mine).collect();
         let to = match to {
@@ -119,7 +98,7 @@ impl Service {
     /// Hands leadership over if this node leads and another voter could; used
     /// before a shutdown and never fails it.
     pub async fn resign(&self) {
-        if !self.is_leader() {
+        if !self.consensus.is_leader() {
             return;
         }
         match self.transfer_here(None).await {

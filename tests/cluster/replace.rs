@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvorum::NodeId;
 use kvorum::config::ByteSize;
-use kvorum::service::Members;
+use kvorum::service::ClusterStatus;
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -19,7 +19,7 @@ use crate::tls::Certificates;
 async fn until_voters(cluster: &TestCluster, from: NodeId, headers: &[(&str, &str)], wanted: &[NodeId]) {
     eventually("the voters are those that are to be", async || {
         let answer = cluster.http.call("GET", cluster.addr(from), "/v1/members", headers, "").await.ok();
-        let members: Members = serde_json::from_value(answer.json()).unwrap();
+        let members: ClusterStatus = serde_json::from_value(answer.json()).unwrap();
         let voters = members.members.into_iter().filter(|member| member.role == "voter");
         let voters: Vec<_> = voters.map(|member| member.id).collect();
         if voters == wanted { Ok(()) } else { Err(format!("{voters:?}")) }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kvorum::NodeId;
 use kvorum::config::Options;
-use kvorum::service::{Members, Status};
+use kvorum::service::{ClusterStatus, Status};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -254,7 +254,7 @@ impl TestCluster {
         serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
     }
 
-    pub(crate) async fn members(&self, from: NodeId) -> Members {
+    pub(crate) async fn members(&self, from: NodeId) -> ClusterStatus {
         serde_json::from_value(self.http.get(self.addr(from), "/v1/members").await.ok().json()).unwrap()
     }
 

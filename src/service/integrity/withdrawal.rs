@@ -86,7 +86,7 @@ impl Service {
         };
         self.node.suffrage.renounce(!may_lead);
         if !may_lead && self.is_leader() {
-            match tokio::time::timeout(PATIENCE, self.transfer_here(None)).await {
+            match tokio::time::timeout(PATIENCE, self.members.transfer_here(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
                 Ok(Err(error)) => tracing::warn!(%error, "nobody takes the leadership over yet"),
                 Err(_) => tracing::warn!("nobody has taken the leadership over in time"),

@@ -1,0 +1,67 @@
+//! Membership: who belongs to the cluster, who votes, and who leads on purpose.
+//!
+//! A cluster is founded, nodes join it as learners, are promoted, replaced and removed. A node id is never
+//! given to another node. Each file stands on those before it:
+//!
+//! 1. `introduction`, `calls`, `status`, `progress`: what members ask each other, and know of each other.
+//! 2. `succession`, `joining`, `voters`, `admission`: the steps that a leader takes.
+//! 3. `cluster`: a change as a whole, wherever it is asked for.
+//! 4. `founding`, `application`, `promotion`, `cards`, `feature_level`, `member_list`: those who ask.
+
+pub(crate) mod calls;
+pub(crate) mod progress;
+pub mod status;
+pub(crate) mod voters;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use super::candidacy::PendingPromotion;
+use super::client_addrs::ClientAddrs;
+use super::consensus::Consensus;
+use super::local::LocalNode;
+use super::{cards, feature_level, joining, joint, peers, promotion};
+use crate::store::data_dir::ClusterId;
+
+/// This node's part in the membership.
+pub struct Members {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) consensus: Arc<Consensus>,
+    /// The cluster that this node began to found.
+    pub(super) founding: OnceLock<ClusterId>,
+    /// One change of the membership at a time on the leader.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    /// Held while the members are asked for their releases, and while there may be another one.
+    pub(super) joining: tokio::sync::Mutex<()>,
+    pub(super) client_addrs: ClientAddrs,
+    pub(super) promotion: PendingPromotion,
+    /// When it was last logged that another node has another secret.
+    pub(super) warned_of_secret: Mutex<Option<Instant>>,
+}
+
+impl Members {
+    /// Begins to look after the members, in tasks that end with Raft and keep nothing open while they wait.
+    pub(crate) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
+        let (node, view) = (&consensus.node, || consensus.view.clone());
+        let members = Arc::new(Self {
+            node: Arc::clone(node),
+            consensus: Arc::clone(consensus),
+            founding: OnceLock::new(),
+            changing: tokio::sync::Mutex::new(()),
+            joining: tokio::sync::Mutex::new(()),
+            client_addrs: ClientAddrs::default(),
+            promotion: PendingPromotion::of(&node.data),
+            warned_of_secret: Mutex::default(),
+        });
+        let weak = || Arc::downgrade(&members);
+        node.runtime.spawn(feature_level::run(weak(), view()));
+        node.runtime.spawn(cards::run(weak(), view()));
+        node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
+        node.runtime.spawn(joining::run(weak(), node.transport.clone(), view()));
+        node.runtime.spawn(joint::run(node.raft.clone(), view()));
+        node.runtime.spawn(peers::run(node.transport.clone(), view()));
+        members
+    }
+}
