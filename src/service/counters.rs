@@ -14,8 +14,6 @@ pub(super) struct RequestCounters {
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
-    pub(super) lease_renewals: Counter,
-    pub(super) leases_expired: Counter,
     pub(super) auto_compactions: Counter,
 }
 

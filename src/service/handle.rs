@@ -13,13 +13,13 @@ use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::heat::Heat;
 use super::introduction::{Greeting, Introduction};
+use super::leases::Leases;
 use super::load::Load;
 use super::local::LocalNode;
 use super::members::Members;
 use super::moments::Moments;
 use super::passwords::Passwords;
 use super::readiness::Contact;
-use super::renewals::Renewals;
 use super::retention::Retention;
 use super::signed_tokens::SignedTokens;
 use super::surveys::Surveys;
@@ -52,7 +52,7 @@ pub struct Service {
     pub(super) retention: Retention,
     pub(super) allowance: Arc<Allowance>,
     pub(super) inflight: Arc<InflightBytes>,
-    pub(super) renewals: Renewals,
+    pub(super) leases: Arc<Leases>,
     pub(super) watch: WatchHub,
     /// The load that callers bring.
     pub(super) load: Load,

@@ -1,23 +1,18 @@
-//! Leases: grant, revoke, renew, and what is known of them.
+//! Leases as callers use them: grant, revoke, renew, and what is known of them.
 //!
-//! A lease is part of the replicated state: granting, renewing and ending it are commands like any
-//! other, so a change of the leader forgets nothing. Questions about leases are answered from this
-//! node's mirror of them, after the read index was confirmed. (That time passes is the business of
-//! `lessor`.)
+//! Granting and revoking are writes like any other. Questions are answered from this node's mirror of the
+//! leases, after the read index was confirmed.
 
-use std::sync::Weak;
 use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::consensus::RETRY_PAUSE;
 use super::consistency::Consistency;
-use super::handle::Service;
-use super::renewals::{LeaseRenewed, Renew, Renewed};
+use super::renewals::LeaseRenewed;
 use crate::access::Request;
-use crate::command::{Command, Outcome, OutcomeResult, Write};
+use crate::command::{Command, OutcomeResult, Write};
 use crate::error::Error;
 use crate::inflight::AnswerBytes;
 use crate::mvcc::{Meter, ReadError, Room, Store};
@@ -148,7 +143,7 @@ impl Caller {
     /// again until time was up.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
         self.ask(Request::Renew).await?;
-        self.service.renewals.renew(id).await
+        self.service.leases.renewals.renew(id).await
     }
 
     /// Starts the time to live of each of `ids` anew, and answers for each in its order.
@@ -159,7 +154,7 @@ impl Caller {
         if let Err(error) = self.ask(Request::Renew).await {
             return vec![Err(error); ids.len()];
         }
-        self.service.renewals.renew_all(ids).await
+        self.service.leases.renewals.renew_all(ids).await
     }
 
     /// Tells what is known of a lease, with its keys if `keys` is set.
@@ -233,39 +228,6 @@ fn attached_keys(
 fn random_lease_id() -> Result<i64, String> {
     let random = getrandom::u64().map_err(|error| format!("no random number for a lease's id: {error}"))?;
     Ok(i64::try_from(random >> 12 | 1 << 52).expect("53 bits are no negative number"))
-}
-
-/// Renews leases through the log.
-pub(super) struct RenewByConsensus(pub(super) Weak<Service>);
-
-impl Renew for RenewByConsensus {
-    async fn renew(&self, ids: Vec<i64>) -> Result<Renewed, Error> {
-        let Some(service) = self.0.upgrade() else {
-            return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
-        };
-        let asked = ids.len();
-        let proposal = Command::of(Write::LeaseRenew { ids }).encode();
-        let deadline = service.node.deadline();
-        loop {
-            match service.consensus.commit(&proposal, deadline).await {
-                Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
-                    if ttls.len() == asked =>
-                {
-                    service.counters.lease_renewals.add(asked);
-                    return Ok(Renewed { revision, ttls });
-                }
-                Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {
-                    return Err(service.node.refusal(rejection, revision));
-                }
-                Ok(_) => return Err(service.node.unexpected("a keep-alive")),
-                // To renew twice does no harm.
-                Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline.at => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
 }
 
 #[cfg(test)]

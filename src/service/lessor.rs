@@ -13,10 +13,8 @@ use openraft::ServerState;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::handle::Service;
 use super::lease_clock::{LeaseClock, Step};
 use super::view::View;
-use crate::command::{AlarmKind, Command, OutcomeResult, Write};
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::lease_table::Upcoming;
@@ -233,47 +231,6 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
             () = self.work.notified() => Ok(()),
             changed = self.view.changed() => changed.map_err(|_| Stopped),
         }
-    }
-}
-
-impl Leader for Arc<Service> {
-    fn leases(&self) -> &LeaseTable {
-        self.node.store.leases()
-    }
-
-    async fn confirm(&self) -> Result<(), ForwardError> {
-        if Mutant::DeposedLessor.is_awake() {
-            return Ok(());
-        }
-        let deadline = self.node.deadline();
-        let index = self.consensus.read_index.get_as_leader().await?;
-        let applied = self.consensus.wait_applied(index, deadline).await;
-        applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
-    }
-
-    async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
-        // Applying it would end nothing, and it would be proposed again at once.
-        if !expired.is_empty()
-            && let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt)
-        {
-            return Err(ForwardError::Unavailable(format!("no lease ends: the alarm {alarm} is raised")));
-        }
-        let command = Command::of(Write::LeaseTick { term, clock, expired });
-        let deadline = self.node.deadline();
-        let outcome = if Mutant::DeposedLessor.is_awake() {
-            let committed = self.consensus.commit(&command.encode(), deadline).await;
-            committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
-        } else {
-            self.consensus.propose(command.encode(), deadline).await?
-        };
-        if let OutcomeResult::Rejected(rejection) = outcome.result {
-            return Err(ForwardError::Unavailable(rejection.to_string()));
-        }
-        Ok(())
-    }
-
-    fn count_expired(&self, count: usize) {
-        self.counters.leases_expired.add(count);
     }
 }
 

@@ -25,6 +25,7 @@ pub mod introduction;
 pub mod kv;
 mod leadership;
 pub mod lease;
+mod leases;
 pub(crate) mod local;
 pub mod member_list;
 pub mod members;

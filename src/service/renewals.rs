@@ -71,7 +71,7 @@ struct Job {
 
 /// The way of keep-alives into the log.
 #[derive(Debug, Clone)]
-pub(super) struct Renewals {
+pub(crate) struct Renewals {
     node: NodeId,
     jobs: mpsc::Sender<Job>,
 }

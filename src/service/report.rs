@@ -299,11 +299,11 @@ impl Service {
         out.counter("txns", "Transactions asked of this node", requests.txns.get());
         out.gauge("leases", "Leases that live", self.node.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.known_alarms().len());
-        out.counter("lease_renewals", "Leases renewed through this node", requests.lease_renewals.get());
+        out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());
         out.counter(
             "leases_expired",
             "Leases that this node ended as the leader, as their time was up",
-            requests.leases_expired.get(),
+            self.leases.expired.get(),
         );
         let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
         out.gauge("inflight_bytes", inflight, self.inflight.held());

@@ -11,18 +11,15 @@ use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::handle::Service;
 use super::heat::Heat;
-use super::lease::RenewByConsensus;
+use super::leases::Leases;
 use super::load::Load;
 use super::local::LocalNode;
 use super::members::Members;
 use super::moments::Moments;
 use super::passwords::Passwords;
-use super::renewals::{RenewalQueue, Renewals};
 use super::retention::Retention;
 use super::surveys::Surveys;
-use super::{
-    SignedTokens, archivist, compactor, etcd_export, integrity, lessor, moments, quota, snapshots, space,
-};
+use super::{SignedTokens, archivist, compactor, etcd_export, integrity, moments, quota, snapshots, space};
 use crate::config::ArchiveConfig;
 use crate::inflight::InflightBytes;
 use crate::store::Allowance;
@@ -49,7 +46,7 @@ impl Service {
         let watch = WatchHub::start(store.clone(), WatchOptions { progress_interval, ..usual }, runtime);
         let load =
             Load::new(data.node_id(), config.limits.max_inflight_requests, &config.limits.rates, &inflight);
-        let (renewals, renewal_queue) = Renewals::new(data.node_id());
+        let leases = Leases::start(&consensus);
         let members = Members::start(&consensus);
         let moments = Moments::open(data.root());
         let allowance = Arc::new(Allowance::of(config.quota_bytes));
@@ -62,7 +59,7 @@ impl Service {
             inflight,
             consensus,
             members,
-            renewals,
+            leases,
             watch,
             load,
             heat: Heat::new(tokio::time::Instant::now()),
@@ -77,7 +74,7 @@ impl Service {
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
         });
-        Self::begin_work(&service, renewal_queue);
+        Self::begin_work(&service);
         if !cfg!(feature = "simulation") {
             Self::begin_records(&service);
         }
@@ -100,16 +97,8 @@ impl Service {
     }
 
     /// Begins what goes on in the background. It must not keep alive what it serves.
-    fn begin_work(service: &Arc<Service>, renewal_queue: RenewalQueue) {
-        renewal_queue.start(RenewByConsensus(Arc::downgrade(service)), &service.node.runtime);
-        let work = service.node.store.leases().work();
+    fn begin_work(service: &Arc<Service>) {
         let weak = Arc::downgrade(service);
-        let leader = weak.clone();
-        service.node.runtime.spawn(lessor::run(
-            move || leader.upgrade(),
-            service.consensus.view.clone(),
-            work,
-        ));
         service.node.runtime.spawn(space::run(weak.clone()));
         service.node.runtime.spawn(quota::run(weak.clone(), service.consensus.view.clone()));
         service.node.runtime.spawn(snapshots::run(weak.clone(), service.retention));

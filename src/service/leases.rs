@@ -1,0 +1,127 @@
+//! Leases over time: renewals go through the log, and the leader ends those whose time is up.
+//!
+//! A lease is part of the replicated state, so a change of the leader forgets nothing. No lease ends early:
+//! `lease_clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
+//! the end of its lease wins.
+
+use std::sync::{Arc, Weak};
+
+use tokio::time::Instant;
+
+use super::consensus::{Consensus, RETRY_PAUSE};
+use super::lessor;
+use super::lessor::Leader;
+use super::local::LocalNode;
+use super::renewals::{Renew, Renewals, Renewed};
+use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
+use crate::error::Error;
+use crate::metrics::Counter;
+use crate::mutants::Mutant;
+use crate::openraft_network::forward::ForwardError;
+use crate::store::LeaseTable;
+
+/// This node's part in keeping leases.
+pub(crate) struct Leases {
+    node: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    /// Keep-alives on their way into the log.
+    pub(crate) renewals: Renewals,
+    /// Leases that were renewed through this node.
+    pub(crate) renewed: Counter,
+    /// Leases that this node ended as the leader.
+    pub(crate) expired: Counter,
+}
+
+impl Leases {
+    /// Begins to let lease time pass, in tasks that end with Raft and keep nothing open while they wait.
+    pub(crate) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
+        let node = &consensus.node;
+        let (renewals, queue) = Renewals::new(node.id());
+        let leases = Arc::new(Self {
+            node: Arc::clone(node),
+            consensus: Arc::clone(consensus),
+            renewals,
+            renewed: Counter::default(),
+            expired: Counter::default(),
+        });
+        let weak = Arc::downgrade(&leases);
+        queue.start(weak.clone(), &node.runtime);
+        node.runtime.spawn(lessor::run(
+            move || weak.upgrade(),
+            consensus.view.clone(),
+            node.store.leases().work(),
+        ));
+        leases
+    }
+}
+
+impl Renew for Weak<Leases> {
+    async fn renew(&self, ids: Vec<i64>) -> Result<Renewed, Error> {
+        let Some(leases) = self.upgrade() else {
+            return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
+        };
+        let asked = ids.len();
+        let proposal = Command::of(Write::LeaseRenew { ids }).encode();
+        let deadline = leases.node.deadline();
+        loop {
+            match leases.consensus.commit(&proposal, deadline).await {
+                Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
+                    if ttls.len() == asked =>
+                {
+                    leases.renewed.add(asked);
+                    return Ok(Renewed { revision, ttls });
+                }
+                Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {
+                    return Err(leases.node.refusal(rejection, revision));
+                }
+                Ok(_) => return Err(leases.node.unexpected("a keep-alive")),
+                // To renew twice does no harm.
+                Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline.at => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Leader for Arc<Leases> {
+    fn leases(&self) -> &LeaseTable {
+        self.node.store.leases()
+    }
+
+    async fn confirm(&self) -> Result<(), ForwardError> {
+        if Mutant::DeposedLessor.is_awake() {
+            return Ok(());
+        }
+        let deadline = self.node.deadline();
+        let index = self.consensus.read_index.get_as_leader().await?;
+        let applied = self.consensus.wait_applied(index, deadline).await;
+        applied.map_err(|error| ForwardError::Unavailable(error.to_string()))
+    }
+
+    async fn tick(&self, term: u64, clock: u64, expired: Vec<i64>) -> Result<(), ForwardError> {
+        // Applying it would end nothing, and it would be proposed again at once.
+        if !expired.is_empty()
+            && let Some(alarm) = self.node.store.store().alarm_of(AlarmKind::Corrupt)
+        {
+            return Err(ForwardError::Unavailable(format!("no lease ends: the alarm {alarm} is raised")));
+        }
+        let command = Command::of(Write::LeaseTick { term, clock, expired });
+        let deadline = self.node.deadline();
+        let outcome = if Mutant::DeposedLessor.is_awake() {
+            let committed = self.consensus.commit(&command.encode(), deadline).await;
+            committed.map_err(|error| ForwardError::Unavailable(error.to_string()))?
+        } else {
+            self.consensus.propose(command.encode(), deadline).await?
+        };
+        if let OutcomeResult::Rejected(rejection) = outcome.result {
+            return Err(ForwardError::Unavailable(rejection.to_string()));
+        }
+        Ok(())
+    }
+
+    fn count_expired(&self, count: usize) {
+        self.expired.add(count);
+    }
+}
