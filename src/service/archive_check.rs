@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::restore::{Proven, Trial};
-use super::handle::Service;
+use super::backups::Backups;
 use super::moments::unix_ms;
 use super::surveys::{Site, Surveys};
 use super::view::View;
@@ -35,16 +35,15 @@ const LEAST_PAUSE: Duration = Duration::from_millis(100);
 /// How old the figures of the archive may be while nobody asks for the status.
 const OLDEST_FIGURES: Duration = Duration::from_secs(3_600);
 
-/// Tests the archive, once in each `interval`, until Raft ends or there is no `service` any more. The
-/// service is asked for anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiver<View>) {
+/// Tests the archive, once in each `interval`, until Raft ends or the node has gone.
+pub(super) async fn run(backups: Weak<Backups>, interval: Duration, mut view: watch::Receiver<View>) {
     let usual = (interval / LOOKS).max(LEAST_PAUSE);
     let mut pause = usual.min(SOON);
     loop {
         if tokio::time::timeout(pause, ended(&mut view)).await.is_ok() {
             return;
         }
-        let Some(turn) = service.upgrade().map(|node| Turn::of(&node)) else { return };
+        let Some(turn) = backups.upgrade().map(|backups| Turn::of(&backups)) else { return };
         let is_settled = match &turn {
             // It belongs to no cluster yet.
             None => false,
@@ -87,17 +86,17 @@ struct Turn {
 
 impl Turn {
     /// `None` if the node belongs to no cluster.
-    fn of(service: &Service) -> Option<Self> {
-        let (view, node) = (service.consensus.view(), service.node_id());
+    fn of(backups: &Backups) -> Option<Self> {
+        let (view, node) = (backups.consensus.view(), backups.node.id());
         let is_member = view.membership.get_node(&node).is_some();
         Some(Self {
             node,
-            site: service.archive_site()?,
+            site: backups.archive_site()?,
             makes_tests: is_member && makes_tests(view.state, view.membership.nodes().count()),
-            folder: service.node.data.root().to_owned(),
-            space: Arc::clone(&service.node.space),
-            surveys: Arc::clone(&service.surveys),
-            runtime: service.node.runtime.clone(),
+            folder: backups.node.data.root().to_owned(),
+            space: Arc::clone(&backups.node.space),
+            surveys: Arc::clone(&backups.surveys),
+            runtime: backups.node.runtime.clone(),
         })
     }
 

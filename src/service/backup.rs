@@ -13,14 +13,11 @@ use bytes::Bytes;
 use kvorum_backup::{Header, LARGEST_PIECE};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::caller::Caller;
-use super::consistency::Consistency;
+use super::backups::Backups;
 use super::etcd_export::SPARED_BYTES;
-use super::status::with_rules;
 use crate::NodeId;
-use crate::access::Request;
 use crate::error::{Error, StorageError};
-use crate::store::apply::stored_rules;
+use crate::store::apply::{stored_rules, with_rules};
 use crate::store::snapshot::{SnapshotDir, StateCopy};
 use crate::store::space::Room;
 use crate::store::{Level, Space, StateMachineStore};
@@ -35,12 +32,6 @@ pub const BACKUP_HELD_BYTES: usize = (PIECES_AHEAD + 2) * LARGEST_PIECE;
 /// A piece, the end, or why there is none.
 type Next = Result<Option<Bytes>, String>;
 
-/// A place for a backup that is to be made.
-pub struct BackupPlace {
-    caller: Caller,
-    place: OwnedSemaphorePermit,
-}
-
 /// A backup on its way.
 pub struct Backup {
     node: NodeId,
@@ -48,38 +39,14 @@ pub struct Backup {
     pieces: mpsc::Receiver<Next>,
 }
 
-impl Caller {
-    /// Takes a place for a backup of the state of the node that is asked. It will hold all that was
-    /// acknowledged before the call, or with [`Consistency::Local`] what the node has.
-    ///
-    /// # Errors
-    /// When that is not allowed, the node does not catch up in time, or there is no place.
-    pub async fn backup(&self, consistency: Consistency) -> Result<BackupPlace, Error> {
-        self.look(Request::BackUp, consistency, self.deadline()).await?;
-        // The places of snapshots for etcd: each may keep as much of the disk as the state takes.
-        let place = Arc::clone(&self.service.exports).try_acquire_owned();
-        let place = place.map_err(|_| Error::Overloaded { node: self.node_id() })?;
-        Ok(BackupPlace { caller: self.clone(), place })
-    }
-}
-
-impl BackupPlace {
-    /// Makes the copy, whose pieces then come as they are taken.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] when the disk is nearly full, [`Error::Internal`] when it fails; and when
-    /// it is not allowed any more.
-    ///
-    /// # Cancel safety
-    /// When dropped, nothing is left of it soon.
-    pub async fn make(self) -> Result<Backup, Error> {
-        let Self { caller, place } = self;
-        let service = &caller.service;
-        let (node, cluster) = (service.node_id(), service.cluster_id().unwrap_or_default());
-        let (store, space) = (service.node.store.clone(), Arc::clone(&service.node.space));
+impl Backups {
+    /// Copies the state, whose pieces then come as they are taken. The `place` is kept until the copy is gone.
+    pub(crate) async fn make(&self, place: OwnedSemaphorePermit) -> Result<Backup, Error> {
+        let (node, cluster) = (self.node.id(), self.node.cluster_id().unwrap_or_default());
+        let (store, space) = (self.node.store.clone(), Arc::clone(&self.node.space));
         let (begun, beginning) = oneshot::channel();
         let (next, pieces) = mpsc::channel(PIECES_AHEAD);
-        service.node.runtime.spawn_blocking(move || {
+        self.node.runtime.spawn_blocking(move || {
             // Given back once the copy is gone.
             let _place = place;
             let copied = copy(&store, node, cluster);
@@ -97,8 +64,6 @@ impl BackupPlace {
         });
         let begun = beginning.await.unwrap_or_else(|_| Err(failed(node, "its thread has ended")));
         let revision = begun?;
-        // The copy may hold what was written after the right was taken away.
-        caller.ask(Request::BackUp).await?;
         Ok(Backup { node, revision, pieces })
     }
 }

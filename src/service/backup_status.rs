@@ -10,12 +10,9 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::caller::Caller;
-use super::handle::Service;
+use super::backups::Backups;
 use super::moments::unix_ms;
 use super::surveys::{Found, Site};
-use crate::access::Request;
-use crate::error::Error;
 use crate::metrics::Figures;
 
 /// The archive of the cluster, as the answering node knows it.
@@ -96,26 +93,15 @@ impl TestRestore {
     }
 }
 
-impl Caller {
-    /// The state of the archive, as the node that is asked knows it.
-    ///
-    /// # Errors
-    /// When that is not allowed. A target that can't be reached is part of the answer.
-    pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
-        self.ask(Request::Look).await?;
-        Ok(self.service.backup_status(self.patience()).await)
-    }
-}
-
-impl Service {
+impl Backups {
     /// The archive of the cluster; `None` if the node ships to none, or belongs to no cluster yet.
     pub(super) fn archive_site(&self) -> Option<Site> {
-        let (config, cluster_id) = self.node.config.archive.clone().zip(self.cluster_id())?;
+        let (config, cluster_id) = self.node.config.archive.clone().zip(self.node.cluster_id())?;
         Some(Site { config, cluster_id: self.archivist.figures().line.unwrap_or(cluster_id) })
     }
 
-    async fn backup_status(&self, patience: Duration) -> BackupStatus {
-        let mut status = BackupStatus { cluster_id: self.cluster_id(), ..BackupStatus::default() };
+    pub(super) async fn backup_status(&self, patience: Duration) -> BackupStatus {
+        let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
         status.target = Some(config.target.clone());
         let found = match self.archive_site() {

@@ -6,6 +6,8 @@
 //! what is refused takes no place in the log, and again where it is applied, by the rules of that
 //! moment.
 
+mod backups;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -17,6 +19,7 @@ use kvorum_jwt::Claims;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::OnceCell;
 
+pub use self::backups::BackupPlace;
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
 use super::handle::Service;

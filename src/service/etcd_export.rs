@@ -5,17 +5,17 @@
 //! Files here have no name, so that nothing is left of them when the node ends or
 //! nobody wants them any more, and their number is bounded.
 
-use std::fs::{self, File};
-use std::io;
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
 
 use kvorum_etcd_snapshot as etcd;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use self::sorter::Sorter;
-use super::handle::Service;
+use super::backups::Backups;
 use crate::LogId;
 use crate::command::{Alarm, AlarmKind, MemberCard};
 use crate::error::{Error, StorageError};
@@ -25,8 +25,6 @@ use crate::store::apply::rules_at;
 
 mod sorter;
 
-/// Snapshots that are made or read at once, and backups: each takes as much disk as the store.
-const EXPORTS_AT_ONCE: usize = 2;
 /// Bytes of keys and values that are sorted in memory.
 const SORTED_IN_MEMORY_BYTES: usize = 16 << 20;
 
@@ -36,14 +34,9 @@ pub(super) const SPARED_BYTES: u64 = 64 << 20;
 /// large ones don't take what is spared.
 const ITEMS_BETWEEN_LOOKS: u32 = 16;
 
-/// The places of snapshots that are made or read.
-pub(super) fn places() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(EXPORTS_AT_ONCE))
-}
-
 /// A place for a snapshot that is to be made.
 pub struct EtcdExport {
-    service: Arc<Service>,
+    backups: Arc<Backups>,
     place: OwnedSemaphorePermit,
 }
 
@@ -82,15 +75,13 @@ enum ExportError {
     Abandoned,
 }
 
-impl Service {
+impl Backups {
     /// Takes a place for a snapshot of this node's state.
     ///
     /// # Errors
     /// [`Error::Overloaded`] when there is none.
     pub(super) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
-        let place = Arc::clone(&self.exports).try_acquire_owned();
-        let place = place.map_err(|_| Error::Overloaded { node: self.node_id() })?;
-        Ok(EtcdExport { service: Arc::clone(self), place })
+        Ok(EtcdExport { backups: Arc::clone(self), place: self.reserve()? })
     }
 
     fn etcd_members(&self) -> Vec<etcd::Member> {
@@ -117,13 +108,13 @@ impl EtcdExport {
     /// # Cancel safety
     /// When dropped, the making ends soon and leaves nothing.
     pub async fn make(self) -> Result<EtcdSnapshot, Error> {
-        let Self { service, place } = self;
-        let node = service.node_id();
+        let Self { backups, place } = self;
+        let node = backups.node.id();
         let abandoned = Arc::new(AtomicBool::new(false));
         let _abandon = Abandon(Arc::clone(&abandoned));
-        let members = service.etcd_members();
-        let store = service.node.store.clone();
-        let making = service.node.runtime.spawn_blocking(move || {
+        let members = backups.etcd_members();
+        let store = backups.node.store.clone();
+        let making = backups.node.runtime.spawn_blocking(move || {
             let dir = store.snapshots_dir();
             let file =
                 |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.next_snapshot_name()));

@@ -5,10 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
 use super::application::Application;
-use super::archivist::progress::Progress;
+use super::backups::Backups;
 use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::heat::Heat;
@@ -17,12 +16,10 @@ use super::leases::Leases;
 use super::load::Load;
 use super::local::LocalNode;
 use super::members::Members;
-use super::moments::Moments;
 use super::passwords::Passwords;
 use super::readiness::Contact;
 use super::retention::Retention;
 use super::signed_tokens::SignedTokens;
-use super::surveys::Surveys;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
@@ -52,6 +49,7 @@ pub struct Service {
     pub(super) retention: Retention,
     pub(super) allowance: Arc<Allowance>,
     pub(super) inflight: Arc<InflightBytes>,
+    pub(crate) backups: Arc<Backups>,
     pub(super) leases: Arc<Leases>,
     pub(super) watch: WatchHub,
     /// The load that callers bring.
@@ -61,15 +59,8 @@ pub struct Service {
     pub(super) passwords: Passwords,
     /// The token of whoever operates this node's machine.
     pub(super) operator_token: OnceLock<String>,
-    pub(super) exports: Arc<Semaphore>,
-    /// Looks at the archive.
-    pub(super) surveys: Arc<Surveys>,
     pub(super) counters: Arc<RequestCounters>,
     pub(super) started: Instant,
-    /// When this node had reached which revision.
-    pub(super) moments: Moments,
-    /// How far the archive has come, if there is one.
-    pub(super) archivist: Arc<Progress>,
     /// Figures of what lies above the service.
     pub(super) more_figures: OnceLock<MoreFigures>,
     /// Tells the days until a certificate of the node ends.

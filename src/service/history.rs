@@ -43,7 +43,7 @@ impl Caller {
             .scan(self.holder(), reading.deadline, move |store, meter| store.versions(&query, meter));
         let versions = read.await?;
         self.end_read(request, &reading).await?;
-        let moments = &self.service.moments;
+        let moments = &self.service.backups.moments;
         let times_ms = versions.items.iter().map(|version| moments.time_of(version.revision)).collect();
         Ok(KeyHistory { versions, times_ms })
     }
@@ -55,7 +55,7 @@ impl Caller {
     /// When the caller may not look at the cluster's state.
     pub async fn revision_at(&self, time_ms: u64) -> Result<NotedMoment, Error> {
         self.may_look().await?;
-        let moments = &self.service.moments;
+        let moments = &self.service.backups.moments;
         let revision = moments.revision_at(time_ms);
         Ok(NotedMoment { revision, time_ms: revision.and_then(|revision| moments.time_of(revision)) })
     }
@@ -66,7 +66,7 @@ impl Caller {
     /// When the caller may not look at the cluster's state.
     pub async fn time_of(&self, revision: i64) -> Result<NotedMoment, Error> {
         self.may_look().await?;
-        let time_ms = self.service.moments.time_of(revision);
+        let time_ms = self.service.backups.moments.time_of(revision);
         Ok(NotedMoment { revision: Some(revision), time_ms })
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::caller::Caller;
 use super::consistency::Consistency;
-use super::etcd_export::EtcdExport;
 use super::handle::Service;
 use super::heat::LoadByPrefix;
 use super::introduction::Introduction;
@@ -203,15 +202,6 @@ impl Caller {
                 Ok(StateHash { hash, revision, compacted: store.compacted_revision() })
             })
             .await
-    }
-
-    /// Takes a place for a snapshot of that node's state.
-    ///
-    /// # Errors
-    /// [`Error::Overloaded`] when there is none.
-    pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
-        self.ask(Request::Operate).await?;
-        self.service.etcd_export()
     }
 
     /// Whether what concerns a node as a whole may be done; for calls that do nothing here.

@@ -14,6 +14,7 @@
 pub mod alarm;
 pub mod backup;
 pub mod backup_status;
+mod backups;
 pub mod caller;
 pub mod cluster;
 pub mod consensus;
@@ -87,9 +88,9 @@ mod write_queue;
 
 pub use crate::openraft_network::traffic::PeerFigures;
 pub use application::{Application, NotTakenIn};
-pub use backup::{BACKUP_HELD_BYTES, Backup, BackupPlace};
+pub use backup::{BACKUP_HELD_BYTES, Backup};
 pub use backup_status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
-pub use caller::Caller;
+pub use caller::{BackupPlace, Caller};
 pub use consistency::Consistency;
 pub use credentials::Credentials;
 pub use etcd_export::{EtcdExport, EtcdSnapshot};

@@ -39,7 +39,7 @@ const MOST_IN_FILE: usize = 2 * MOST;
 /// This node's notes of the revision that it had reached at a time, kept in the data folder; clones share
 /// them.
 #[derive(Debug, Clone)]
-pub(super) struct Moments {
+pub(crate) struct Moments {
     shared: Arc<Shared>,
 }
 

@@ -93,7 +93,7 @@ impl Service {
         if self.node.config.archive.is_none() {
             return upto;
         }
-        let archived = self.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
+        let archived = self.backups.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
         let most = has.archive_bytes(self.node.space.room().free);
         upto.min(archived.max(self.node.log.cut_keeping(snapshot, most)))
     }

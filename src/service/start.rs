@@ -3,10 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-#[cfg(not(feature = "simulation"))]
-use super::archive_check;
-use super::archivist::progress::Progress;
-use super::archivist::{Desk, Parts};
+use super::backups::Backups;
 use super::consensus::Consensus;
 use super::counters::RequestCounters;
 use super::handle::Service;
@@ -15,12 +12,9 @@ use super::leases::Leases;
 use super::load::Load;
 use super::local::LocalNode;
 use super::members::Members;
-use super::moments::Moments;
 use super::passwords::Passwords;
 use super::retention::Retention;
-use super::surveys::Surveys;
-use super::{SignedTokens, archivist, compactor, etcd_export, integrity, moments, quota, snapshots, space};
-use crate::config::ArchiveConfig;
+use super::{SignedTokens, compactor, integrity, quota, snapshots, space};
 use crate::inflight::InflightBytes;
 use crate::store::Allowance;
 use crate::visits::Visits;
@@ -48,7 +42,7 @@ impl Service {
             Load::new(data.node_id(), config.limits.max_inflight_requests, &config.limits.rates, &inflight);
         let leases = Leases::start(&consensus);
         let members = Members::start(&consensus);
-        let moments = Moments::open(data.root());
+        let backups = Backups::start(&members);
         let allowance = Arc::new(Allowance::of(config.quota_bytes));
         let service = Arc::new(Self {
             retention: Retention::of(config, &node.space),
@@ -60,40 +54,19 @@ impl Service {
             consensus,
             members,
             leases,
+            backups,
             watch,
             load,
             heat: Heat::new(tokio::time::Instant::now()),
             passwords,
             operator_token: OnceLock::new(),
-            exports: etcd_export::places(),
-            surveys: Arc::new(Surveys::default()),
             counters,
             started: Instant::now(),
-            moments,
-            archivist: Arc::new(Progress::default()),
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
         });
         Self::begin_work(&service);
-        if !cfg!(feature = "simulation") {
-            Self::begin_records(&service);
-        }
         service
-    }
-
-    /// Begins what looks at the wall clock, which a simulation does not have: the notes of times, and the
-    /// archive if there is one.
-    fn begin_records(service: &Arc<Service>) {
-        let weak = Arc::downgrade(service);
-        let state = move || {
-            let service = weak.upgrade()?;
-            let cluster = service.node.data.belonging().map(|it| it.cluster_id);
-            Some((cluster, service.node.store.store().revision()))
-        };
-        service.node.runtime.spawn(moments::run(service.moments.clone(), state));
-        if let Some(options) = service.node.config.archive.clone() {
-            archivist::start(desk(service, options));
-        }
     }
 
     /// Begins what goes on in the background. It must not keep alive what it serves.
@@ -105,40 +78,6 @@ impl Service {
         if let Some(kept) = service.node.config.kept_history {
             service.node.runtime.spawn(compactor::run(weak.clone(), kept, service.consensus.view.clone()));
         }
-        #[cfg(not(feature = "simulation"))]
-        if let Some(archive) = &service.node.config.archive {
-            let interval = archive.check_interval;
-            service.node.runtime.spawn(archive_check::run(
-                weak.clone(),
-                interval,
-                service.consensus.view.clone(),
-            ));
-        }
         integrity::start(service);
-    }
-}
-
-/// The desk of an archivist of this node, who keeps nothing of it open.
-pub(super) fn desk(service: &Arc<Service>, options: ArchiveConfig) -> Desk {
-    let weak = Arc::downgrade(service);
-    let parts = move || {
-        let service = weak.upgrade()?;
-        Some(Parts {
-            node_id: service.node.data.node_id(),
-            cluster_id: service.node.data.belonging().map(|it| it.cluster_id.to_string()),
-            log: service.node.log.clone(),
-            store: service.node.store.clone(),
-            space: Arc::clone(&service.node.space),
-            read_index: service.consensus.read_index.clone(),
-            runtime: service.node.runtime.clone(),
-        })
-    };
-    Desk {
-        node_id: service.node.data.node_id(),
-        options,
-        progress: Arc::clone(&service.archivist),
-        moments: service.moments.clone(),
-        view: service.consensus.view.clone(),
-        node: Box::new(parts),
     }
 }

@@ -14,7 +14,7 @@ use super::handle::Service;
 use super::members::status::{RaisedAlarm, Status};
 use crate::error::Error;
 use crate::metrics::resident_bytes;
-pub(super) use crate::store::apply::with_rules;
+use crate::store::apply::with_rules;
 use crate::{NodeId, TypeConfig};
 
 /// How long a snapshot that was asked for may take to be built.

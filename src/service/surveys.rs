@@ -64,7 +64,7 @@ pub(super) struct Found {
 
 /// The latest look; shared by all who ask.
 #[derive(Debug, Default)]
-pub(super) struct Surveys {
+pub(crate) struct Surveys {
     latest: watch::Sender<Latest>,
 }
 

@@ -63,7 +63,7 @@ pub(super) struct Parts {
 pub(super) type Lender = Box<dyn Fn() -> Option<Parts> + Send>;
 
 /// The things that an archivist has for itself.
-pub(super) struct Desk {
+pub(crate) struct Desk {
     pub(super) node_id: NodeId,
     pub(super) options: ArchiveConfig,
     pub(super) progress: Arc<Progress>,

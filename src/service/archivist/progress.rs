@@ -18,29 +18,29 @@ pub(crate) struct Progress {
 
 /// The same at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::service) struct ArchiveFigures {
+pub(crate) struct ArchiveFigures {
     /// Unix time in milliseconds of the last moment that is in the archive: the present at the last look
     /// when nothing had changed since. Zero until it is known.
-    pub(in crate::service) last_shipped_ms: u64,
+    pub(crate) last_shipped_ms: u64,
     /// The end of the archive; `None` until it is known, and while there is none.
-    pub(in crate::service) archived: Option<Position>,
+    pub(crate) archived: Option<Position>,
     /// When it was last seen to go on, or known to have everything.
     pub(super) moved: Option<Instant>,
     /// The name that the cluster's archive has in the target; `None` until it is known.
-    pub(in crate::service) line: Option<String>,
+    pub(crate) line: Option<String>,
     /// Why this node can't use the target now, and what to do; `None` while all is well.
-    pub(in crate::service) failure: Option<String>,
+    pub(crate) failure: Option<String>,
     /// The same, if it stays until somebody does that.
-    pub(in crate::service) fault: Option<String>,
+    pub(crate) fault: Option<String>,
     /// Segments that this node has shipped since its start.
-    pub(in crate::service) segments_total: u64,
+    pub(crate) segments_total: u64,
     /// Bytes that it has shipped since then: entries of the log before they were compressed, and copies of
     /// the state.
-    pub(in crate::service) bytes_total: u64,
+    pub(crate) bytes_total: u64,
     /// Attempts that failed since then.
-    pub(in crate::service) failures_total: u64,
+    pub(crate) failures_total: u64,
     /// Bytes of the newest copy of the state in the archive; zero until they are known.
-    pub(in crate::service) base_bytes: u64,
+    pub(crate) base_bytes: u64,
 }
 
 impl ArchiveFigures {
@@ -54,7 +54,7 @@ impl ArchiveFigures {
     /// How long ago `last_ms` was, the last moment in the archive, if it is `now_ms` of Unix time. The clock
     /// of the leader that told of that moment may have been ahead. So it is never less than the time for
     /// which this node knows by itself that nothing has come.
-    pub(in crate::service) fn lag_ms(&self, last_ms: u64, now_ms: u64) -> u64 {
+    pub(crate) fn lag_ms(&self, last_ms: u64, now_ms: u64) -> u64 {
         // Something may have come since the last look.
         let stood = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed().saturating_sub(LOOK));
         let stood_ms = u64::try_from(stood.as_millis()).unwrap_or(u64::MAX);
@@ -64,7 +64,7 @@ impl ArchiveFigures {
 
 impl Progress {
     /// The figures as they are now.
-    pub(in crate::service) fn figures(&self) -> ArchiveFigures {
+    pub(crate) fn figures(&self) -> ArchiveFigures {
         self.figures.lock().clone()
     }
 

@@ -11,7 +11,6 @@ use crate::command::Command;
 use crate::mvcc::EngineOptions;
 use crate::replica::testing::{NOWHERE, Node};
 use crate::service::moments::unix_ms;
-use crate::service::start::desk;
 use crate::store::log_codec::read_entry;
 use crate::store::refounding::note_former;
 use crate::store::replay::{Until, replay};
@@ -56,7 +55,7 @@ struct Turns<'a> {
 impl<'a> Turns<'a> {
     /// The archive of the cluster `owner`, worked on by `node`.
     fn new(node: &'a Node, target: &Path, owner: &Node) -> Self {
-        let archivist = Archivist::new(desk(&node.replica.service, options(target)));
+        let archivist = Archivist::new(node.replica.service.backups.desk(options(target)));
         let target = Target::open(target.to_str().unwrap(), None).unwrap();
         let archive = target.archive(&owner.replica.service.cluster_id().unwrap());
         Self { node, archivist, archive }
@@ -86,7 +85,7 @@ impl<'a> Turns<'a> {
     /// The trouble that stays until somebody does something.
     fn fault(&self) -> Option<String> {
         self.archivist.show(None);
-        self.node.replica.service.archivist.figures().fault
+        self.node.replica.service.backups.archivist.figures().fault
     }
 }
 
@@ -128,7 +127,7 @@ fn a_leader_archives_by_itself_what_leads_to_its_state() {
         config.archive = Some(options(folder.path()));
         config.bcrypt_cost = 4;
     });
-    let figures = || node.replica.service.archivist.figures();
+    let figures = || node.replica.service.backups.archivist.figures();
     let archived = |revision| eventually(|| figures().archived.is_some_and(|end| end.revision >= revision));
     archived(write(&node, "a"));
     // Users take no revision.
@@ -182,7 +181,7 @@ fn leaders_that_take_turns_and_a_target_that_was_away_leave_one_chain() {
         assert!(matches!(failed, Err(Trouble::Target(_))), "{failed:?}");
         assert!(one.archivist.note(&failed));
     }
-    let figures = node.replica.service.archivist.figures();
+    let figures = node.replica.service.backups.archivist.figures();
     assert!(figures.failure.is_some_and(|failure| failure.contains("archive")));
     fs::remove_file(&target).unwrap();
     fs::rename(&hidden, &target).unwrap();

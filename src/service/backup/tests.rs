@@ -1,5 +1,7 @@
 //! Backups of a node that goes on meanwhile, read back.
 
+use crate::service::{Caller, Consistency};
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -1,0 +1,49 @@
+//! Backups: all that takes the state out of a cluster, and brings it back.
+//!
+//! A running node makes a `backup` in one file or an `etcd_export`, and its `archivist` ships the log
+//! continuously, which `archive_check` proves by restoring it. None of it holds up a request.
+
+mod start;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::archivist::progress::Progress;
+use super::consensus::Consensus;
+use super::local::LocalNode;
+use super::members::Members;
+use super::moments::Moments;
+use super::surveys::Surveys;
+use crate::error::Error;
+
+/// Snapshots that are made or read at once, and backups: each takes as much disk as the store.
+const EXPORTS_AT_ONCE: usize = 2;
+
+/// This node's part in backups.
+pub(crate) struct Backups {
+    pub(super) node: Arc<LocalNode>,
+    pub(super) consensus: Arc<Consensus>,
+    /// The members, whom a snapshot for etcd lists.
+    pub(super) members: Arc<Members>,
+    /// When this node had reached which revision.
+    pub(crate) moments: Moments,
+    /// How far the archive has come, if there is one.
+    pub(crate) archivist: Arc<Progress>,
+    /// Looks at the archive.
+    pub(super) surveys: Arc<Surveys>,
+    /// The places of copies that are being made or read.
+    exports: Arc<Semaphore>,
+    pub(super) started: Instant,
+}
+
+impl Backups {
+    /// Takes a place for a copy of the state, until what this gives is dropped.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] when there is none.
+    pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit, Error> {
+        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| Error::Overloaded { node: self.node.id() })
+    }
+}

@@ -1,0 +1,66 @@
+//! Backups and the archive, as callers may ask for them.
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Caller;
+use crate::access::Request;
+use crate::error::Error;
+use crate::service::backup::Backup;
+use crate::service::backup_status::BackupStatus;
+use crate::service::consistency::Consistency;
+use crate::service::etcd_export::EtcdExport;
+
+/// A place for a backup that is to be made.
+pub struct BackupPlace {
+    caller: Caller,
+    place: OwnedSemaphorePermit,
+}
+
+impl Caller {
+    /// Takes a place for a backup of the state of the node that is asked. It will hold all that was
+    /// acknowledged before the call, or with [`Consistency::Local`] what the node has.
+    ///
+    /// # Errors
+    /// When that is not allowed, the node does not catch up in time, or there is no place.
+    pub async fn backup(&self, consistency: Consistency) -> Result<BackupPlace, Error> {
+        self.look(Request::BackUp, consistency, self.deadline()).await?;
+        let place = self.service.backups.reserve()?;
+        Ok(BackupPlace { caller: self.clone(), place })
+    }
+
+    /// The state of the archive, as the node that is asked knows it.
+    ///
+    /// # Errors
+    /// When that is not allowed. A target that can't be reached is part of the answer.
+    pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
+        self.ask(Request::Look).await?;
+        Ok(self.service.backups.backup_status(self.patience()).await)
+    }
+
+    /// Takes a place for a snapshot of that node's state.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] when there is none.
+    pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
+        self.ask(Request::Operate).await?;
+        self.service.backups.etcd_export()
+    }
+}
+
+impl BackupPlace {
+    /// Makes the copy, whose pieces then come as they are taken.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] when the disk is nearly full, [`Error::Internal`] when it fails; and when
+    /// it is not allowed any more.
+    ///
+    /// # Cancel safety
+    /// When dropped, nothing is left of it soon.
+    pub async fn make(self) -> Result<Backup, Error> {
+        let Self { caller, place } = self;
+        let backup = caller.service.backups.make(place).await?;
+        // The copy may hold what was written after the right was taken away.
+        caller.ask(Request::BackUp).await?;
+        Ok(backup)
+    }
+}
