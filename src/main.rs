@@ -232,7 +232,7 @@ enum End {
 /// that are not waited for may still hold a database, which must not be taken down under
 /// them.
 async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals) -> ! {
-    let rebuilds = node.service().rebuilds();
+    let rebuilds = node.integrity().rebuilds();
     let reports = tokio::spawn(node.report(config));
     let removed = node.removed();
     let end = tokio::select! {
@@ -245,7 +245,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     if let End::Failed(reason) = &end {
         tracing::error!("{reason}");
         // Nothing can be stopped in order any more.
-        if node.service().starts_again_after_failure() {
+        if node.integrity().starts_again_after_failure() {
             start_again(config, signals).await;
         }
         exit_at_once(FAILED);

@@ -38,6 +38,7 @@ pub use crate::replica::StartError;
 use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
 use crate::service::consensus::Consensus;
+use crate::service::integrity::Integrity;
 use crate::service::local::at_port;
 use crate::service::members::Members;
 use crate::store::data_dir::{DataDir, claim_restored};
@@ -55,6 +56,7 @@ pub struct Node {
     service: Arc<Service>,
     consensus: Arc<Consensus>,
     members: Arc<Members>,
+    integrity: Arc<Integrity>,
     raft: Raft,
     log: RocksLogStore,
     store: StateMachineStore,
@@ -93,7 +95,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));
-    let Replica { service, consensus, members, raft, log, store, inbound, inflight } = replica?;
+    let Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -154,13 +156,26 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     form::start(config, &members, runtime.handle());
     drop(inside);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node { service, consensus, members, raft, log, store, inbound, servers, etcd, etcd_runtime, runtime })
+    Ok(Node {
+        service,
+        consensus,
+        members,
+        integrity,
+        raft,
+        log,
+        store,
+        inbound,
+        servers,
+        etcd,
+        etcd_runtime,
+        runtime,
+    })
 }
 
 impl Node {
-    /// The door to everything that the node does.
-    pub fn service(&self) -> &Arc<Service> {
-        &self.service
+    /// Its care for the soundness of its data, which may need it to start again.
+    pub fn integrity(&self) -> &Integrity {
+        &self.integrity
     }
 
     /// The address on which clients are served.
@@ -229,6 +244,7 @@ impl Node {
             service,
             consensus,
             members,
+            integrity: _,
             raft,
             log,
             store,

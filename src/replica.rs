@@ -21,6 +21,7 @@ use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
 use crate::service::consensus::Consensus;
+use crate::service::integrity::Integrity;
 pub use crate::service::local::Addrs;
 use crate::service::local::LocalNode;
 use crate::service::members::Members;
@@ -130,6 +131,8 @@ pub struct Replica {
     pub consensus: Arc<Consensus>,
     /// Its part in the membership.
     pub members: Arc<Members>,
+    /// Its care for the soundness of its data.
+    pub integrity: Arc<Integrity>,
     /// The Raft instance.
     pub raft: Raft,
     /// The log.
@@ -219,7 +222,8 @@ pub async fn start_replica(
     let service = Service::start(node, Arc::clone(&inflight), signed_tokens, visits);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
-    Ok(Replica { consensus, members, service, raft, log, store, inbound, inflight })
+    let integrity = Arc::clone(&service.upkeep.integrity);
+    Ok(Replica { integrity, consensus, members, service, raft, log, store, inbound, inflight })
 }
 
 /// Opens the state. One that is damaged, and could not be made anew, may stand still until the node is sent

@@ -111,7 +111,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 const READ_IN_TURN: [&str; 1] = ["src/service"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 52] = [
+const STRAY_IMPLS: [&str; 48] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -140,10 +140,6 @@ const STRAY_IMPLS: [&str; 52] = [
     "src/service/feature_level.rs",
     "src/service/founding.rs",
     "src/service/history.rs",
-    "src/service/integrity.rs",
-    "src/service/integrity/comparison.rs",
-    "src/service/integrity/supply.rs",
-    "src/service/integrity/withdrawal.rs",
     "src/service/introduction.rs",
     "src/service/joining.rs",
     "src/service/kv.rs",

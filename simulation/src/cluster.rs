@@ -286,7 +286,7 @@ impl Cluster {
                     let Some((core, (scope, _))) = this.core(id).zip(this.service(id)) else { continue };
                     let stopped = core.raft.metrics().borrow_watched().running_state.clone().err();
                     // Once is enough, for it stays so.
-                    let damage = core.service.damage().filter(|_| this.problems.borrow().is_empty());
+                    let damage = core.integrity.damage().filter(|_| this.problems.borrow().is_empty());
                     drop(core);
                     if let Some(damage) = damage {
                         this.problem(format!("node {id} finds data damaged: {damage}"));

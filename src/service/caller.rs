@@ -7,6 +7,7 @@
 //! moment.
 
 mod backups;
+mod quotas;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -487,7 +488,7 @@ impl Caller {
                 let author = checked?;
                 // Last, for they say more of the node than a stranger is told.
                 self.refuse_changes(request)?;
-                self.service.refuse_if_damaged(request)?;
+                self.service.upkeep.integrity.refuse_if_damaged(request)?;
                 return Ok(author);
             }
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::handle::Service;
+use super::upkeep::Upkeep;
 use super::view::View;
 use crate::access::Author;
 use crate::command::{AlarmKind, Command, NAMED_LEVEL, OutcomeResult, Rejection, Write};
@@ -32,19 +32,18 @@ const MOST_NOTES: u32 = 500;
 /// Bounds of the pause between two notes, unless there would be too many of them.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(300));
 
-/// Follows `view` and ends when Raft does, or when there is no `service` any more. It is asked for
-/// anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: Weak<Service>, kept: KeptHistory, mut view: watch::Receiver<View>) {
+/// Follows `view` and ends when Raft does, or when the node has gone.
+pub(super) async fn run(upkeep: Weak<Upkeep>, kept: KeptHistory, mut view: watch::Receiver<View>) {
     let mut notes = Notes { kept, taken: VecDeque::new() };
     loop {
-        let Some(node) = service.upgrade() else { return };
-        let due = node.take_note(&mut notes);
-        if let Some(revision) = due.filter(|_| node.is_leader())
-            && let Err(error) = node.compact_as_leader(revision).await
+        let Some(upkeep) = upkeep.upgrade() else { return };
+        let due = upkeep.take_note(&mut notes);
+        if let Some(revision) = due.filter(|_| upkeep.consensus.is_leader())
+            && let Err(error) = upkeep.compact_as_leader(revision).await
         {
             tracing::debug!(revision, %error, "old revisions are not compacted yet; it is tried again");
         }
-        drop(node);
+        drop(upkeep);
         let has_ended = tokio::time::timeout(pause(kept), view.wait_for(|_| false)).await.is_ok();
         if has_ended {
             return;
@@ -94,7 +93,7 @@ impl Notes {
     }
 }
 
-impl Service {
+impl Upkeep {
     /// Takes a note of this node's state, and answers the revision to compact to, if there is one.
     fn take_note(&self, notes: &mut Notes) -> Option<i64> {
         let store = self.node.store.store();
@@ -123,7 +122,7 @@ impl Service {
             let is_done = matches!(rejection, Rejection::Compacted { .. });
             return if is_done { Ok(()) } else { Err(ForwardError::Unavailable(rejection.to_string())) };
         }
-        self.counters.auto_compactions.increment();
+        self.compactions.increment();
         tracing::info!(revision, "compacted the history before this revision");
         Ok(())
     }
@@ -255,13 +254,13 @@ mod tests {
         assert_eq!(read(last - 3).unwrap().record.unwrap().value, "e");
         assert!(matches!(read(last - 4), Err(Error::Compacted { .. })));
         // As when a client has compacted just before.
-        node.run(service.compact_as_leader(last - 3)).unwrap();
+        node.run(service.upkeep.compact_as_leader(last - 3)).unwrap();
     }
 
     #[test]
     fn a_node_that_does_not_lead_compacts_nothing() {
         let node = Node::start(NOWHERE, |_| {});
-        let refused = node.run(node.replica.service.compact_as_leader(2));
+        let refused = node.run(node.replica.service.upkeep.compact_as_leader(2));
         assert!(matches!(refused, Err(ForwardError::NotLeader { .. })), "{refused:?}");
     }
 }

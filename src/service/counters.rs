@@ -14,7 +14,6 @@ pub(super) struct RequestCounters {
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
-    pub(super) auto_compactions: Counter,
 }
 
 /// How many writes failed, by the stable code of their error.

@@ -1,5 +1,7 @@
 //! The cheap clone that the fronts hold, and the parts behind it.
 
+use super::upkeep::Upkeep;
+
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -18,7 +20,6 @@ use super::local::LocalNode;
 use super::members::Members;
 use super::passwords::Passwords;
 use super::readiness::Contact;
-use super::retention::Retention;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
@@ -30,7 +31,6 @@ use crate::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
 };
 use crate::openraft_network::inbound::Sender;
-use crate::store::Allowance;
 use crate::visits::Visits;
 use crate::watch::WatchHub;
 
@@ -46,10 +46,9 @@ pub struct Service {
     pub(super) signed_tokens: Option<SignedTokens>,
     /// Users' limits and the access log, if there are any.
     pub(super) visits: Option<Visits>,
-    pub(super) retention: Retention,
-    pub(super) allowance: Arc<Allowance>,
     pub(super) inflight: Arc<InflightBytes>,
     pub(crate) backups: Arc<Backups>,
+    pub(crate) upkeep: Arc<Upkeep>,
     pub(super) leases: Arc<Leases>,
     pub(super) watch: WatchHub,
     /// The load that callers bring.
@@ -207,12 +206,17 @@ impl Service {
     /// Carries out a management call that a peer forwarded. Never forwards again.
     pub async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
         let done = if let ManageRequest::Fingerprint { at } = request {
-            Ok(ManageResponse::Fingerprint(self.fingerprint(at).await))
+            Ok(ManageResponse::Fingerprint(self.upkeep.integrity.fingerprint(at).await))
         } else if let ManageRequest::SendState { to, past } = request {
-            self.send_state(to, past).await.map(|()| ManageResponse::Done)
+            self.upkeep.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
         } else {
             self.members.manage_here(request, self.node.patience()).await
         };
         done.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
+    }
+
+    /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
+    pub fn state_quota(&self) -> Option<(u64, u64)> {
+        self.upkeep.allowance.read()
     }
 }

@@ -29,13 +29,16 @@ use self::comparison::Comparison;
 use self::judgement::Verdict;
 pub use self::others::{Call, Waiting};
 pub use self::withdrawal::start_again_over;
-use super::handle::Service;
+use super::consensus::Consensus;
+use super::local::LocalNode;
+use super::members::Members;
 use super::moments::unix_ms;
 use super::view::View;
 use crate::access::Request;
 use crate::error::Error;
 use crate::store::Level;
 use crate::store::rebuilding::remove_old_copy;
+use crate::watch::WatchHub;
 use crate::{NodeId, tasks};
 
 /// The time between a look that finds something and the one that confirms it.
@@ -46,24 +49,22 @@ const COPY_STAYS: Duration = Duration::from_secs(7 * 24 * 3_600);
 const COPY_LOOK: Duration = Duration::from_secs(5);
 const COPY_RETRY: Duration = Duration::from_secs(60);
 
-/// Begins what the options ask for.
-pub(super) fn start(owner: &Arc<Service>) {
-    let service = Arc::downgrade(owner);
-    owner.node.runtime.spawn(give_up_copy(service.clone(), owner.consensus.view.clone()));
-    if let Some(interval) = owner.node.config.compare_interval {
-        owner.node.runtime.spawn(run(service.clone(), interval, owner.consensus.view.clone()));
-        owner.node.runtime.spawn(roster::keep(service.clone(), owner.consensus.view.clone()));
-    }
-    if let Some(interval) = owner.node.config.scrub_interval {
-        owner.node.runtime.spawn(scrub::run(service.clone(), interval));
-    }
+/// This node's care for the soundness of its data.
+pub struct Integrity {
+    node: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
+    /// A damaged leader hands over by these.
+    members: Arc<Members>,
+    /// A node that withdraws ends its watches.
+    watch: WatchHub,
 }
 
-/// Looks each `interval`, and when damage is met. Ends when Raft does, or when there is no `service` any
-/// more.
-async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiver<View>) {
-    let begun =
-        service.upgrade().map(|node| (node.node.store.watch_damage(), node.node.soundness.is_damaged()));
+/// Looks each `interval`, and when damage is met. Ends when Raft does, or when the node
+/// has gone.
+async fn run(integrity: Weak<Integrity>, interval: Duration, mut view: watch::Receiver<View>) {
+    let begun = integrity
+        .upgrade()
+        .map(|integrity| (integrity.node.store.watch_damage(), integrity.node.soundness.is_damaged()));
     let Some((mut damage, is_damaged)) = begun else { return };
     let mut pause = if is_damaged { SECOND_LOOK.min(interval) } else { interval };
     loop {
@@ -73,25 +74,25 @@ async fn run(service: Weak<Service>, interval: Duration, mut view: watch::Receiv
             () = tokio::time::sleep(pause) => {}
         }
         let is_certain = damage.borrow_and_update().times > 1;
-        let Some(node) = service.upgrade() else { return };
-        if is_certain || node.node.soundness.is_damaged() {
-            node.withdraw_over_known_damage().await;
+        let Some(integrity) = integrity.upgrade() else { return };
+        if is_certain || integrity.node.soundness.is_damaged() {
+            integrity.withdraw_over_known_damage().await;
             // It may lead again at any time.
             pause = SECOND_LOOK.min(interval);
         } else {
-            node.look_at_copies(SECOND_LOOK.min(interval)).await;
+            integrity.look_at_copies(SECOND_LOOK.min(interval)).await;
             pause = interval;
         }
     }
 }
 
 /// Removes the damaged data beside this node's own when that is due. Ends once there is none, as only a start
-/// sets data aside; and when Raft does, or there is no `service` any more.
-async fn give_up_copy(service: Weak<Service>, mut view: watch::Receiver<View>) {
+/// sets data aside; and when Raft does, or the node has gone.
+async fn give_up_copy(integrity: Weak<Integrity>, mut view: watch::Receiver<View>) {
     loop {
-        let Some(node) = service.upgrade() else { return };
-        let Some(pause) = node.give_up_copy().await else { return };
-        drop(node);
+        let Some(integrity) = integrity.upgrade() else { return };
+        let Some(pause) = integrity.give_up_copy().await else { return };
+        drop(integrity);
         tokio::select! {
             _ = view.wait_for(|_| false) => return,
             () = tokio::time::sleep(pause) => {}
@@ -99,7 +100,28 @@ async fn give_up_copy(service: Weak<Service>, mut view: watch::Receiver<View>) {
     }
 }
 
-impl Service {
+impl Integrity {
+    /// Begins what the options ask for, in tasks that end with Raft and keep nothing open while they wait.
+    pub(super) fn start(members: &Arc<Members>, watch: WatchHub) -> Arc<Self> {
+        let (node, consensus) = (&members.node, &members.consensus);
+        let view = || consensus.view.clone();
+        let integrity = Arc::new(Self {
+            node: Arc::clone(node),
+            consensus: Arc::clone(consensus),
+            members: Arc::clone(members),
+            watch,
+        });
+        node.runtime.spawn(give_up_copy(Arc::downgrade(&integrity), view()));
+        if let Some(interval) = node.config.compare_interval {
+            node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
+            node.runtime.spawn(roster::keep(Arc::downgrade(node), view()));
+        }
+        if let Some(interval) = node.config.scrub_interval {
+            node.runtime.spawn(scrub::run(Arc::downgrade(node), interval));
+        }
+        integrity
+    }
+
     /// Withdraws for damage that is certain, or tries again what was in the way then.
     async fn withdraw_over_known_damage(&self) {
         let met = || self.node.store.damage().map(|error| error.to_string());
@@ -110,7 +132,7 @@ impl Service {
 
     /// Compares this node's data with the others', and once more after a `pause` if there is a difference.
     async fn look_at_copies(&self, pause: Duration) {
-        let me = self.node_id();
+        let me = self.node.id();
         let Some(found) = self.compare().await else { return };
         let first = found.verdict(me);
         if first == Verdict::Unknown {
@@ -295,7 +317,7 @@ mod tests {
         node.run(caller.write(Command::put("k", "v"))).unwrap();
         let until = Instant::now() + Duration::from_secs(60);
         while !*service.node.soundness.rebuilds.borrow() {
-            assert!(Instant::now() < until, "it does nothing: {:?}", service.damage());
+            assert!(Instant::now() < until, "it does nothing: {:?}", service.upkeep.integrity.damage());
             node.replica.store.note_damage(&damage());
             std::thread::sleep(Duration::from_millis(10));
         }

@@ -13,7 +13,8 @@ use super::introduction::Introduction;
 use super::load::Place;
 use super::member_list::ClusterMember;
 use super::members::status::Status;
-use super::status::{ClusterStatus, SnapshotInfo, StateHash};
+use super::snapshots::SnapshotInfo;
+use super::status::{ClusterStatus, StateHash};
 use crate::NodeId;
 use crate::access::Request;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
@@ -149,7 +150,7 @@ impl Caller {
     /// [`Error::Conflict`] when there is nothing to put into one.
     pub async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let _place = self.ask_for_work(Request::Manage).await?;
-        self.service.build_snapshot().await
+        self.service.upkeep.build_snapshot().await
     }
 
     /// All members, each asked for its status.

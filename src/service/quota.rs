@@ -1,8 +1,8 @@
 //! Quotas: how many bytes the keys with a prefix may take together.
 //!
 //! They are part of the replicated state, and what they refuse is refused where commands are applied,
-//! alike on every replica. Here they are set and shown. The leader has the keys counted that were there
-//! before their quota: a part with each command, and the writes that wait get their turn in between.
+//! alike on every replica. The leader has the keys counted that were there before their quota: a part with
+//! each command, and the writes that wait get their turn in between.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -11,21 +11,14 @@ use bytes::Bytes;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::caller::Caller;
-use super::check::check_key;
 use super::consistency::Consistency;
-use super::handle::Service;
+use super::upkeep::Upkeep;
 use super::view::View;
-use crate::access::Request;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::keyspace::KeyRange;
 use crate::metrics::Figures;
-use crate::mvcc::Quota;
 
-/// About how many quotas there can be: all are in memory, and a batch that changes one copies them.
-const MAX_QUOTAS: usize = 1_000;
 /// How many of them figures tell of: each label costs those who collect them something.
 const MAX_TOLD: usize = 100;
 /// Pause between two looks whether there are keys to count.
@@ -33,18 +26,18 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two parts of them, in which writes go on.
 const REST: Duration = Duration::from_millis(5);
 
-/// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when there is
-/// no `service` any more.
-pub(super) async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
+/// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when the node
+/// has gone.
+pub(super) async fn run(upkeep: Weak<Upkeep>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
-        let Some(node) = service.upgrade() else { return };
-        let pause = if node.count_on().await { REST } else { PAUSE };
-        drop(node);
+        let Some(upkeep) = upkeep.upgrade() else { return };
+        let pause = if upkeep.count_on().await { REST } else { PAUSE };
+        drop(upkeep);
         tokio::time::sleep(pause).await;
     }
 }
 
-impl Service {
+impl Upkeep {
     /// Has the next keys counted; answers whether there were any.
     async fn count_on(&self) -> bool {
         let Some((prefix, from)) = self.next_to_count() else { return false };
@@ -108,78 +101,6 @@ impl Service {
         out.gauges("quota_limit_bytes", "Bytes that the keys with a prefix may take together", limits);
         let used = told().map(|(prefix, quota)| (label(prefix), quota.used));
         out.gauges("quota_used_bytes", "Bytes that they take, as far as they are counted", used);
-    }
-}
-
-impl Caller {
-    /// Lets the keys that begin with `prefix` take `limit` bytes together, each with its newest value.
-    /// Answers the store's revision, and the quota as it is then.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] when the prefix is empty or there are very many quotas, and as
-    /// [`Self::write`].
-    pub async fn set_quota(&self, prefix: Bytes, limit: u64) -> Result<(i64, Quota), Error> {
-        self.may_manage().await?;
-        check_key(&prefix, self.limits())?;
-        let known = self.service.node.store.store().quotas();
-        if known.len() >= MAX_QUOTAS && !known.contains_key(&prefix) {
-            return Err(Error::Invalid(format!("there are {} quotas; remove some of them", known.len())));
-        }
-        let change = QuotaChange::Set { prefix: prefix.clone(), limit };
-        let outcome = self.write(Command::of(Write::Quota(change))).await?;
-        tracing::info!(limit, "a quota was set through this node");
-        Ok((outcome.revision, self.known_quota(&prefix)?))
-    }
-
-    /// Removes the quota that exactly `prefix` has. Answers the store's revision, and whether there was
-    /// one.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn remove_quota(&self, prefix: Bytes) -> Result<(i64, bool), Error> {
-        self.may_manage().await?;
-        let outcome = self.write(Command::of(Write::Quota(QuotaChange::Remove { prefix }))).await?;
-        let OutcomeResult::Deleted { count } = outcome.result else {
-            return Err(self.service.node.unexpected("the end of a quota"));
-        };
-        if count > 0 {
-            tracing::info!("a quota was removed through this node");
-        }
-        Ok((outcome.revision, count > 0))
-    }
-
-    /// The store's revision, and the quota that exactly `prefix` has. Readers of its keys may see it.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] when there is none, and when no leader confirms in time.
-    pub async fn quota(&self, prefix: &Bytes) -> Result<(i64, Quota), Error> {
-        let keys = KeyRange::prefix(prefix.clone());
-        self.look(Request::Read(&keys), Consistency::Linearizable, self.deadline()).await?;
-        Ok((self.service.revision(), self.known_quota(prefix)?))
-    }
-
-    /// The store's revision, and the quotas whose keys the caller may read, by prefix.
-    ///
-    /// # Errors
-    /// When no leader confirms in time.
-    pub async fn quotas(&self) -> Result<(i64, Vec<(Bytes, Quota)>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
-        let author = self.ask(Request::Look).await?;
-        // Rules and quotas of now, of which nothing more is waited for.
-        let rules = self.service.node.store.rules_now();
-        let may_see =
-            |prefix: &Bytes| rules.judge_reading(&author, &KeyRange::prefix(prefix.clone())).is_none();
-        let quotas = self.service.node.store.store().quotas();
-        let seen = quotas.iter().filter(|(prefix, _)| may_see(prefix));
-        let seen = seen.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
-        Ok((self.service.revision(), seen))
-    }
-
-    fn known_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {
-        let quotas = self.service.node.store.store().quotas();
-        quotas.get(prefix).cloned().ok_or_else(|| {
-            Error::NotFound("exactly this prefix has no quota; `kvorum quota list` shows all".to_owned())
-        })
     }
 }
 

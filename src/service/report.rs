@@ -97,7 +97,7 @@ impl Service {
         let space = &self.node.space;
         let room = space.room().free.saturating_sub(space.reserve());
         let by_disk = state_bytes.saturating_add(room);
-        let (state_bytes, largest_state_bytes) = match self.allowance.read() {
+        let (state_bytes, largest_state_bytes) = match self.upkeep.allowance.read() {
             // The part that counts, so that the two can be compared.
             Some((used, most)) => (used, most.min(by_disk)),
             None => (state_bytes, by_disk),
@@ -231,7 +231,7 @@ impl Service {
         out.counter(
             "auto_compactions",
             "Compactions that this node made by itself as the leader",
-            self.counters.auto_compactions.get(),
+            self.upkeep.compactions.get(),
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
@@ -241,12 +241,12 @@ impl Service {
         out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
         out.gauge("disk_total_bytes", "Bytes of the data folder's disk", space.room().total);
         out.gauge("disk_reserve_bytes", "Free bytes below which what adds data is refused", space.reserve());
-        if let Some((used, most)) = self.allowance.read() {
+        if let Some((used, most)) = self.upkeep.allowance.read() {
             let help = "Bytes that the state may take before what adds data is refused";
             out.gauge("state_quota_bytes", help, most);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
         }
-        self.quota_figures(out);
+        self.upkeep.quota_figures(out);
     }
 
     fn integrity_figures(&self, out: &mut Figures) {

@@ -5,51 +5,80 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::metrics::RaftMetrics;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use utoipa::ToSchema;
 
-use super::handle::Service;
 use super::retention::{Holdings, Retention};
+use super::upkeep::Upkeep;
+use crate::error::Error;
 use crate::store::Level;
-use crate::tasks;
+use crate::{NodeId, TypeConfig, tasks};
 
 /// How often it is looked whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(200);
 /// How often it is counted what only the snapshot keeps, which takes a look at each file.
 const COUNT: Duration = Duration::from_secs(5);
 
-/// Looks after log and snapshots for as long as there is a `service`, which is asked for
-/// anew each time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: Weak<Service>, retention: Retention) {
+/// How long a snapshot that was asked for may take to be built.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait before a snapshot is asked for again.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(2);
+
+/// Term, leader and index of a log entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LogPosition {
+    /// The term in which it was proposed.
+    pub term: u64,
+    /// The leader that proposed it.
+    pub node_id: NodeId,
+    /// Its index.
+    pub index: u64,
+}
+
+/// A snapshot that was built.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotInfo {
+    /// The snapshot's name in the data folder.
+    pub snapshot_id: String,
+    /// The last log entry that it covers.
+    pub log_id: LogPosition,
+}
+
+/// Looks after log and snapshots for as long as the node is there.
+pub(super) async fn run(upkeep: Weak<Upkeep>) {
     let (mut stale_bytes, mut counted) = (0, Instant::now());
     // Up to where the log was last asked to go.
     let mut asked = 0;
     loop {
         tokio::time::sleep(LOOK).await;
-        let Some(node) = service.upgrade() else { return };
-        if node.needs_its_log() {
+        let Some(upkeep) = upkeep.upgrade() else { return };
+        if upkeep.needs_its_log() {
             continue;
         }
         if counted.elapsed() >= COUNT {
-            let store = node.node.store.clone();
+            let store = upkeep.node.store.clone();
             stale_bytes = tasks::spawn_blocking(move || store.stale_bytes()).await.unwrap_or(0);
             counted = Instant::now();
         }
-        let has = node.holdings(stale_bytes);
+        let has = upkeep.holdings(stale_bytes);
+        let retention = upkeep.retention;
         if retention.is_due(&has) {
             let (is_overdue, is_stale) =
                 (retention.is_overdue(has.log_bytes, &has), retention.is_stale(&has));
-            node.node.store.demand_snapshot(is_overdue, is_stale);
-            if node.node.raft.trigger().snapshot().await.is_err() {
+            upkeep.node.store.demand_snapshot(is_overdue, is_stale);
+            if upkeep.node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
             // Of the next one nothing is known yet.
             (stale_bytes, counted) = (0, Instant::now());
         }
-        node.shorten_log(&retention, &has, &mut asked).await;
+        upkeep.shorten_log(&retention, &has, &mut asked).await;
     }
 }
 
-impl Service {
+impl Upkeep {
     pub(super) fn holdings(&self, stale_bytes: u64) -> Holdings {
         let store = &self.node.store;
         let snapshot = store.snapshot_index();
@@ -93,8 +122,80 @@ impl Service {
         if self.node.config.archive.is_none() {
             return upto;
         }
-        let archived = self.backups.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
+        let archived = self.archivist.figures().archived.map_or(0, |end| end.index.saturating_sub(1));
         let most = has.archive_bytes(self.node.space.room().free);
         upto.min(archived.max(self.node.log.cut_keeping(snapshot, most)))
+    }
+
+    /// Builds a snapshot on this node and purges the log behind it.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] when there is nothing to put into one.
+    pub(super) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
+        let node = self.node.id();
+        let internal = |reason: String| Error::Internal { node, reason };
+        let Some(applied) = self.node.store.applied_log_id() else {
+            return Err(Error::Conflict {
+                code: "conflict",
+                message: format!(
+                    "node {node} has applied nothing yet, so there is nothing to put into a snapshot"
+                ),
+            });
+        };
+        let trigger = self.node.raft.trigger();
+        let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+        loop {
+            // Asked for again and again: it is put off while a snapshot is being sent.
+            trigger.snapshot().await.map_err(|fatal| internal(fatal.to_string()))?;
+            let soon = (Instant::now() + SNAPSHOT_RETRY).min(deadline);
+            if self.wait_metrics(soon, |metrics| metrics.snapshot >= Some(applied)).await {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Err(Error::StillRunning(format!(
+                    "no snapshot was built within {SNAPSHOT_TIMEOUT:?}; it waits while one is being sent to a node"
+                )));
+            }
+        }
+        let Some((meta, snapshot_id)) = self.node.store.current_snapshot() else {
+            return Err(internal("the snapshot that was just built is gone".to_owned()));
+        };
+        let log_id = meta.last_log_id.unwrap_or(applied);
+        let upto = self.purgeable(log_id.index, log_id.index, &self.holdings(0));
+        if upto > 0 {
+            trigger.purge_log(upto).await.map_err(|fatal| internal(fatal.to_string()))?;
+            // Purging lags behind while entries are on their way to a follower; the
+            // snapshot is there all the same.
+            let soon = Instant::now() + Duration::from_secs(1);
+            let is_purged = |purged: crate::LogId| purged.index >= upto;
+            self.wait_metrics(soon, |metrics| metrics.purged.is_some_and(is_purged)).await;
+        }
+        let leader = log_id.committed_leader_id();
+        Ok(SnapshotInfo {
+            snapshot_id,
+            log_id: LogPosition { term: leader.term, node_id: leader.node_id, index: log_id.index },
+        })
+    }
+
+    async fn wait_metrics(
+        &self,
+        deadline: Instant,
+        condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
+    ) -> bool {
+        let mut metrics = self.node.raft.metrics();
+        loop {
+            if condition(&metrics.borrow_watched()) {
+                return true;
+            }
+            match tokio::time::timeout_at(deadline, metrics.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(_) => return false,
+            }
+        }
+    }
+
+    /// True if the log must stay as it is, for the state may have to be made of it anew.
+    fn needs_its_log(&self) -> bool {
+        self.node.store.tolerates_damage() || self.node.soundness.has_withdrawn()
     }
 }

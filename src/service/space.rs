@@ -14,7 +14,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use tokio::time::Instant;
 
-use super::handle::Service;
+use super::upkeep::Upkeep;
 use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -35,27 +35,26 @@ const ABSENCE: Duration = Duration::from_secs(60);
 /// How recent a sign of life of a member must be.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 
-/// Looks after the disk for as long as there is a `service`, which is asked for anew each
-/// time, so that a task which waits keeps nothing open.
-pub(super) async fn run(service: Weak<Service>) {
+/// Looks after the disk for as long as the node is there.
+pub(super) async fn run(upkeep: Weak<Upkeep>) {
     let mut silent = Silent::default();
     loop {
-        let Some(node) = service.upgrade() else { return };
+        let Some(upkeep) = upkeep.upgrade() else { return };
         // Without a reserve too: its figures are told, and an alarm may be left from a run
         // that had one.
-        node.look_at_space().await;
+        upkeep.look_at_space().await;
         {
-            let mut telling = pin!(node.tell_of_alarms(&mut silent));
+            let mut telling = pin!(upkeep.tell_of_alarms(&mut silent));
             // Without a majority that takes long, and the disk may fill up meanwhile.
             loop {
                 tokio::select! {
                     () = &mut telling => break,
-                    () = tokio::time::sleep(node.pause_of_space()) => node.look_at_space().await,
+                    () = tokio::time::sleep(upkeep.pause_of_space()) => upkeep.look_at_space().await,
                 }
             }
         }
-        let pause = node.pause_of_space();
-        drop(node);
+        let pause = upkeep.pause_of_space();
+        drop(upkeep);
         tokio::time::sleep(pause).await;
     }
 }
@@ -92,12 +91,7 @@ impl Silent {
     }
 }
 
-impl Service {
-    /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
-    pub fn state_quota(&self) -> Option<(u64, u64)> {
-        self.allowance.read()
-    }
-
+impl Upkeep {
     /// Looks at the disk, and at what the state takes of it if that has a bound.
     async fn look_at_space(&self) {
         let (space, allowance) = (Arc::clone(&self.node.space), Arc::clone(&self.allowance));
@@ -131,7 +125,7 @@ impl Service {
 
     /// Raises or disarms this node's alarm if the disk or the quota says so.
     async fn tell_of_space(&self) -> Result<(), Error> {
-        let (member, space, allowance) = (self.node_id(), &self.node.space, &self.allowance);
+        let (member, space, allowance) = (self.node.id(), &self.node.space, &self.allowance);
         let is_raised = self.node.store.store().alarms().contains(&low_disk(member));
         let level = space.level().min(allowance.level());
         let Some(raise) = verdict(level, is_raised) else { return Ok(()) };
@@ -169,8 +163,8 @@ impl Service {
     async fn disarm_for_absent(&self, silent: &mut Silent) {
         let raised = self.node.store.store().alarms();
         let others = raised.iter().filter(|alarm| alarm.kind == AlarmKind::LowDisk);
-        let others: Vec<_> = others.map(|alarm| alarm.member).filter(|id| *id != self.node_id()).collect();
-        if !self.is_leader() || others.is_empty() {
+        let others: Vec<_> = others.map(|alarm| alarm.member).filter(|id| *id != self.node.id()).collect();
+        if !self.consensus.is_leader() || others.is_empty() {
             silent.0.clear();
             return;
         }
@@ -239,7 +233,7 @@ impl Service {
             | Write::Quota(_)
             | Write::Member(_) => false,
         };
-        (needs_some && self.node.space.level() == Level::Critical).then(|| self.node_id())
+        (needs_some && self.node.space.level() == Level::Critical).then(|| self.node.id())
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use super::SignedTokens;
 use super::backups::Backups;
 use super::consensus::Consensus;
 use super::counters::RequestCounters;
@@ -13,10 +14,8 @@ use super::load::Load;
 use super::local::LocalNode;
 use super::members::Members;
 use super::passwords::Passwords;
-use super::retention::Retention;
-use super::{SignedTokens, compactor, integrity, quota, snapshots, space};
+use super::upkeep::Upkeep;
 use crate::inflight::InflightBytes;
-use crate::store::Allowance;
 use crate::visits::Visits;
 use crate::watch::{WatchHub, WatchOptions};
 
@@ -43,17 +42,16 @@ impl Service {
         let leases = Leases::start(&consensus);
         let members = Members::start(&consensus);
         let backups = Backups::start(&members);
-        let allowance = Arc::new(Allowance::of(config.quota_bytes));
-        let service = Arc::new(Self {
-            retention: Retention::of(config, &node.space),
+        let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
+        Arc::new(Self {
             node,
             signed_tokens,
             visits,
-            allowance,
             inflight,
             consensus,
             members,
             leases,
+            upkeep,
             backups,
             watch,
             load,
@@ -64,20 +62,6 @@ impl Service {
             started: Instant::now(),
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
-        });
-        Self::begin_work(&service);
-        service
-    }
-
-    /// Begins what goes on in the background. It must not keep alive what it serves.
-    fn begin_work(service: &Arc<Service>) {
-        let weak = Arc::downgrade(service);
-        service.node.runtime.spawn(space::run(weak.clone()));
-        service.node.runtime.spawn(quota::run(weak.clone(), service.consensus.view.clone()));
-        service.node.runtime.spawn(snapshots::run(weak.clone(), service.retention));
-        if let Some(kept) = service.node.config.kept_history {
-            service.node.runtime.spawn(compactor::run(weak.clone(), kept, service.consensus.view.clone()));
-        }
-        integrity::start(service);
+        })
     }
 }

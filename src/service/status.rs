@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::handle::Service;
@@ -16,11 +14,6 @@ use crate::error::Error;
 use crate::metrics::resident_bytes;
 use crate::store::apply::with_rules;
 use crate::{NodeId, TypeConfig};
-
-/// How long a snapshot that was asked for may take to be built.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to wait before a snapshot is asked for again.
-const SNAPSHOT_RETRY: Duration = Duration::from_secs(2);
 
 /// One member as the answering node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -55,26 +48,6 @@ pub struct ClusterStatus {
     pub leader_id: Option<NodeId>,
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
-}
-
-/// Term, leader and index of a log entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LogPosition {
-    /// The term in which it was proposed.
-    pub term: u64,
-    /// The leader that proposed it.
-    pub node_id: NodeId,
-    /// Its index.
-    pub index: u64,
-}
-
-/// A snapshot that was built.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct SnapshotInfo {
-    /// The snapshot's name in the data folder.
-    pub snapshot_id: String,
-    /// The last log entry that it covers.
-    pub log_id: LogPosition,
 }
 
 /// The node that answers, as answers to etcd's clients name it.
@@ -147,7 +120,7 @@ impl Service {
             uptime_seconds: self.started.elapsed().as_secs(),
             alarms: self.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
             certificate_days: self.certificate_days.get().map(|days| days()),
-            damage: self.damage(),
+            damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
             superseded: self.node.transport.departed(),
         }
@@ -202,72 +175,5 @@ impl Service {
             }
         });
         Ok(ClusterStatus { cluster_id: self.cluster_id(), leader_id, members: members.collect() })
-    }
-
-    /// Builds a snapshot on this node and purges the log behind it.
-    ///
-    /// # Errors
-    /// [`Error::Conflict`] when there is nothing to put into one.
-    pub(super) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
-        let node = self.node_id();
-        let internal = |reason: String| Error::Internal { node, reason };
-        let Some(applied) = self.node.store.applied_log_id() else {
-            return Err(Error::Conflict {
-                code: "conflict",
-                message: format!(
-                    "node {node} has applied nothing yet, so there is nothing to put into a snapshot"
-                ),
-            });
-        };
-        let trigger = self.node.raft.trigger();
-        let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
-        loop {
-            // Asked for again and again: it is put off while a snapshot is being sent.
-            trigger.snapshot().await.map_err(|fatal| internal(fatal.to_string()))?;
-            let soon = (Instant::now() + SNAPSHOT_RETRY).min(deadline);
-            if self.wait_metrics(soon, |metrics| metrics.snapshot >= Some(applied)).await {
-                break;
-            }
-            if Instant::now() >= deadline {
-                return Err(Error::StillRunning(format!(
-                    "no snapshot was built within {SNAPSHOT_TIMEOUT:?}; it waits while one is being sent to a node"
-                )));
-            }
-        }
-        let Some((meta, snapshot_id)) = self.node.store.current_snapshot() else {
-            return Err(internal("the snapshot that was just built is gone".to_owned()));
-        };
-        let log_id = meta.last_log_id.unwrap_or(applied);
-        let upto = self.purgeable(log_id.index, log_id.index, &self.holdings(0));
-        if upto > 0 {
-            trigger.purge_log(upto).await.map_err(|fatal| internal(fatal.to_string()))?;
-            // Purging lags behind while entries are on their way to a follower; the
-            // snapshot is there all the same.
-            let soon = Instant::now() + Duration::from_secs(1);
-            let is_purged = |purged: crate::LogId| purged.index >= upto;
-            self.wait_metrics(soon, |metrics| metrics.purged.is_some_and(is_purged)).await;
-        }
-        let leader = log_id.committed_leader_id();
-        Ok(SnapshotInfo {
-            snapshot_id,
-            log_id: LogPosition { term: leader.term, node_id: leader.node_id, index: log_id.index },
-        })
-    }
-
-    async fn wait_metrics(
-        &self,
-        deadline: Instant,
-        condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
-    ) -> bool {
-        let mut metrics = self.node.raft.metrics();
-        loop {
-            if condition(&metrics.borrow_watched()) {
-                return true;
-            }
-            match tokio::time::timeout_at(deadline, metrics.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return false,
-            }
-        }
     }
 }

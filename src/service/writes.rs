@@ -93,8 +93,8 @@ impl Service {
         if let Write::Txn(_) = command.write {
             self.check_size(&proposal)?;
         }
-        self.refuse_without_room(command, deadline).await?;
-        self.refuse_beyond_quota(command, deadline).await?;
+        self.upkeep.refuse_without_room(command, deadline).await?;
+        self.upkeep.refuse_beyond_quota(command, deadline).await?;
         let outcome = self.consensus.commit(&proposal, deadline).await?;
         self.consensus.backlog.count_answered(1);
         match outcome.result {

@@ -202,7 +202,7 @@ fn behind_a_log_that_was_purged_too_early_another_chain_begins() {
     turns.turn().unwrap();
     // As on a node that knows no archive, or can't keep the log for it any longer.
     write(&node, "c");
-    node.run(node.replica.service.build_snapshot()).unwrap();
+    node.run(node.replica.service.upkeep.build_snapshot()).unwrap();
     eventually(|| node.replica.service.status().purged_index >= node.replica.service.status().snapshot_index);
     turns.until_copied(2);
     write(&node, "d");

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::Integrity;
 use super::judgement::{Verdict, common_revision, is_majority, judge};
 use crate::NodeId;
 use crate::deadline::Deadline;
@@ -19,7 +20,6 @@ use crate::inflight::Holder;
 use crate::openraft_network::forward::{Fingerprint, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;
-use crate::service::handle::Service;
 use crate::store::roster::Roster;
 
 /// How long a member may take to say what its data is.
@@ -71,7 +71,7 @@ impl Comparison {
     }
 }
 
-impl Service {
+impl Integrity {
     /// The fingerprint of this node's data, at the revision `at` if that is asked for.
     pub(crate) async fn fingerprint(&self, at: Option<i64>) -> Fingerprint {
         let hash = match at {
@@ -83,7 +83,7 @@ impl Service {
             None => None,
         };
         Fingerprint {
-            revision: self.revision(),
+            revision: self.node.revision(),
             hash,
             is_sound: self.node.is_sound(),
             is_copy: self.node.store.is_copy(),
@@ -94,7 +94,7 @@ impl Service {
 
     /// The fingerprint of member `id`; `None` if it does not answer, or runs a release that has none.
     async fn fingerprint_of(&self, id: NodeId, addr: &str, at: Option<i64>) -> Option<Fingerprint> {
-        if id == self.node_id() {
+        if id == self.node.id() {
             return Some(self.fingerprint(at).await);
         }
         let body = serde_json::to_vec(&ManageRequest::Fingerprint { at }).ok()?.into();
@@ -126,7 +126,7 @@ impl Service {
         let members: Vec<_> = membership.nodes().map(|(id, member)| (*id, member.addr.clone())).collect();
         let told = self.fingerprints(&members, None).await;
         let revisions = told.iter().map(|(id, it)| (*id, it.revision)).collect();
-        let own = told.get(&self.node_id())?.revision;
+        let own = told.get(&self.node.id())?.revision;
         let revision = common_revision(&voters, &revisions)?.min(own);
         // A settled revision stays as it is, so that it does not matter who answers first.
         let told = self.fingerprints(&members, Some(revision)).await;
@@ -141,8 +141,8 @@ impl Service {
     /// True if no other voter of `roster` could serve in this node's place, as far as a majority tells that
     /// answers, this node among them. One whose data is sound can if the log of this one leads on from there.
     pub(super) async fn is_needed(&self, roster: &Roster) -> bool {
-        let told = self.fingerprints(&roster.members_besides(self.node_id()), None).await;
-        let present = told.keys().copied().chain([self.node_id()]).collect();
+        let told = self.fingerprints(&roster.members_besides(self.node.id()), None).await;
+        let present = told.keys().copied().chain([self.node.id()]).collect();
         let purged = self.node.log.purged().map_or(0, |purged| purged.index);
         let can_serve = |it: &Fingerprint| it.is_sound && it.log_end.is_none_or(|end| end >= purged);
         is_majority(&roster.voters, &present) && !told.values().any(can_serve)
@@ -151,8 +151,8 @@ impl Service {
     /// True if all voters of `roster` besides this node have the same data, at the newest revision that they
     /// have in common.
     pub(super) async fn do_others_agree(&self, roster: &Roster) -> bool {
-        let others = roster.voters_besides(self.node_id());
-        let members = roster.members_besides(self.node_id());
+        let others = roster.voters_besides(self.node.id());
+        let members = roster.members_besides(self.node.id());
         let told = self.fingerprints(&members, None).await;
         let Some(revision) = told.values().map(|it| it.revision).min() else { return false };
         let told = self.fingerprints(&members, Some(revision)).await;

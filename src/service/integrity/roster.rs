@@ -4,21 +4,21 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 
-use crate::service::handle::Service;
+use crate::service::local::LocalNode;
 use crate::service::view::View;
 use crate::store::roster::Roster;
 use crate::tasks;
 
-/// Notes who the members are whenever that changes in `view`. Ends when Raft does, or when there is no
-/// `service` any more.
-pub(super) async fn keep(service: Weak<Service>, mut view: watch::Receiver<View>) {
+/// Notes who the members are whenever that changes in `view`. Ends when Raft does, or when the node
+/// has gone.
+pub(super) async fn keep(node: Weak<LocalNode>, mut view: watch::Receiver<View>) {
     let mut noted = Roster::default();
     loop {
         let now = Roster::of(&view.borrow_and_update().membership);
         // A node that joins knows nobody at first.
         if now != noted && !now.addrs.is_empty() {
-            let Some(node) = service.upgrade() else { return };
-            let (data, roster) = (Arc::clone(&node.node.data), now.clone());
+            let Some(node) = node.upgrade() else { return };
+            let (data, roster) = (Arc::clone(&node.data), now.clone());
             drop(node);
             match tasks::spawn_blocking(move || roster.store(&data)).await {
                 Ok(Ok(())) => noted = now,

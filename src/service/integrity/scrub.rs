@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::SECOND_LOOK;
 use crate::error::StorageError;
-use crate::service::handle::Service;
+use crate::service::local::LocalNode;
 use crate::store::Reading;
 
 /// Bytes that are read in a second at most: a small part of what a disk can do, and a terabyte in a day.
@@ -29,13 +29,12 @@ const LEAST_PAUSE: Duration = Duration::from_millis(5);
 const PARTS: u32 = 24;
 const SPREAD: u64 = 8;
 
-/// Reads everything each `interval`, for as long as there is a `service`, which is asked for anew each time,
-/// so that a task which waits keeps nothing open. Ends when damage is certain.
-pub(super) async fn run(service: Weak<Service>, interval: Duration) {
-    let Some(node) = service.upgrade() else { return };
-    let mut damage = node.node.store.watch_damage();
-    let mut pause = interval / PARTS * (1 + u32::try_from(node.node_id() % SPREAD).unwrap_or_default());
-    drop(node);
+/// Reads everything each `interval`, for as long as the node is there. Ends when damage is certain.
+pub(super) async fn run(node: Weak<LocalNode>, interval: Duration) {
+    let Some(first) = node.upgrade() else { return };
+    let mut damage = first.store.watch_damage();
+    let mut pause = interval / PARTS * (1 + u32::try_from(first.id() % SPREAD).unwrap_or_default());
+    drop(first);
     loop {
         let woken = tokio::time::timeout(pause, damage.changed()).await;
         let is_urgent = match woken {
@@ -44,34 +43,34 @@ pub(super) async fn run(service: Weak<Service>, interval: Duration) {
             Err(_) => false,
         };
         let is_certain = damage.borrow_and_update().times > 1;
-        if is_certain || read_all(&service, is_urgent).await.is_none() {
+        if is_certain || read_all(&node, is_urgent).await.is_none() {
             return;
         }
         pause = interval;
     }
 }
 
-/// Reads everything once, or up to the first damage; `None` if there is no service any more.
-async fn read_all(service: &Weak<Service>, is_urgent: bool) -> Option<()> {
+/// Reads everything once, or up to the first damage; `None` if the node has gone.
+async fn read_all(node: &Weak<LocalNode>, is_urgent: bool) -> Option<()> {
     let pace = if is_urgent { HURRY } else { PACE };
     let (mut read, begun) = (0, Instant::now());
     for part in [Part::State, Part::Log] {
         // Nothing stands in the place of a state that could not be opened.
-        if matches!(part, Part::State) && service.upgrade()?.node.store.is_void() {
+        if matches!(part, Part::State) && node.upgrade()?.store.is_void() {
             continue;
         }
-        let mut reading = part.begin(service.upgrade()?.as_ref());
+        let mut reading = part.begin(node.upgrade()?.as_ref());
         let mut is_again = false;
         loop {
             let outcome;
-            (reading, outcome) = go_on(service, part, reading, pace).await?;
+            (reading, outcome) = go_on(node, part, reading, pace).await?;
             match outcome {
                 Ok(bytes) => {
                     read += bytes?;
                     break;
                 }
                 // A snapshot of a peer has taken its place, and was read when it came.
-                Err(_) if part.is_over(&reading, service.upgrade()?.as_ref()) => break,
+                Err(_) if part.is_over(&reading, node.upgrade()?.as_ref()) => break,
                 Err(error) if error.is_damage() && !is_again => {
                     tracing::warn!(%error, "a file of this node seems to be damaged; it is read again");
                     is_again = true;
@@ -87,7 +86,7 @@ async fn read_all(service: &Weak<Service>, is_urgent: bool) -> Option<()> {
     let seconds = begun.elapsed().as_secs();
     if is_urgent {
         tracing::warn!(read, seconds, "a read has met damage, and another one of all files has not");
-    } else if !service.upgrade()?.node.store.is_void() {
+    } else if !node.upgrade()?.store.is_void() {
         tracing::info!(
             read,
             seconds,
@@ -105,22 +104,22 @@ enum Part {
 }
 
 impl Part {
-    fn begin(self, node: &Service) -> Reading {
+    fn begin(self, node: &LocalNode) -> Reading {
         match self {
-            Self::State => Reading::of(&node.node.store.dir()),
-            Self::Log => Reading::of(&node.node.data.log()),
+            Self::State => Reading::of(&node.store.dir()),
+            Self::Log => Reading::of(&node.data.log()),
         }
     }
 
     /// Whether the files that are read are the node's no more.
-    fn is_over(self, reading: &Reading, node: &Service) -> bool {
+    fn is_over(self, reading: &Reading, node: &LocalNode) -> bool {
         self.begin(node).dir() != reading.dir()
     }
 
-    fn note_damage(self, node: &Service, error: &StorageError) {
+    fn note_damage(self, node: &LocalNode, error: &StorageError) {
         match self {
-            Self::State => node.node.store.note_damage(error),
-            Self::Log => node.node.log.note_damage(error),
+            Self::State => node.store.note_damage(error),
+            Self::Log => node.log.note_damage(error),
         }
     }
 }
@@ -128,17 +127,17 @@ impl Part {
 /// Goes on with a reading on a thread that may block, at most `pace` bytes in a second. Answers how many bytes
 /// all files were; `None` if the node is stopping.
 async fn go_on(
-    service: &Weak<Service>,
+    node: &Weak<LocalNode>,
     part: Part,
     mut reading: Reading,
     pace: u64,
 ) -> Option<(Reading, Result<Option<u64>, StorageError>)> {
-    let (runtime, service) = (service.upgrade()?.node.runtime.clone(), service.clone());
+    let (runtime, node) = (node.upgrade()?.runtime.clone(), node.clone());
     let working = runtime.spawn_blocking(move || {
         let (mut read, begun) = (0_u64, Instant::now());
         let outcome = reading.go_on(&mut |bytes| {
-            let Some(node) = service.upgrade() else { return ControlFlow::Break(()) };
-            node.node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let Some(node) = node.upgrade() else { return ControlFlow::Break(()) };
+            node.soundness.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
             drop(node);
             read += bytes;
             let due = Duration::from_millis(read.saturating_mul(1_000) / pace);
@@ -148,7 +147,7 @@ async fn go_on(
             }
             ControlFlow::Continue(())
         });
-        if let (Err(error), Some(node)) = (&outcome, service.upgrade())
+        if let (Err(error), Some(node)) = (&outcome, node.upgrade())
             && !part.is_over(&reading, &node)
         {
             part.note_damage(&node, error);

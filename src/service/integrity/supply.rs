@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use openraft::storage::Snapshot;
 
+use super::Integrity;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::snapshot_sender;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;
-use crate::service::handle::Service;
 use crate::store::roster::Roster;
 use crate::{NodeId, tasks};
 
 /// How long a state may take on its way. One that does not move on is given up by its sender long before.
 const LONGEST: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-impl Service {
+impl Integrity {
     /// True if this node's log leads from a snapshot of its own, or from its beginning, to the present. Reads the
     /// whole snapshot.
     pub(super) async fn has_ground(&self) -> bool {
@@ -37,10 +37,10 @@ impl Service {
     pub(super) async fn fetch_state(&self, roster: &Roster) -> Result<String, String> {
         let past = self.node.log.purged().map_or(0, |purged| purged.index);
         let leader = self.consensus.readiness.leader();
-        let mut members = roster.members_besides(self.node_id());
+        let mut members = roster.members_besides(self.node.id());
         // The leader has other things to do.
         members.sort_by_key(|(id, _)| Some(*id) == leader);
-        let body = serde_json::to_vec(&ManageRequest::SendState { to: self.node_id(), past });
+        let body = serde_json::to_vec(&ManageRequest::SendState { to: self.node.id(), past });
         let body = bytes::Bytes::from(body.map_err(|error| error.to_string())?);
         if members.is_empty() {
             return Err("its log does not lead to that state any more".to_owned());

@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::handle::Service;
-use super::super::moments::unix_ms;
+use super::Integrity;
 use crate::error::StorageError;
+use crate::service::moments::unix_ms;
 use crate::store::data_dir::DataDir;
 use crate::store::rebuilding::{Rebuilding, Stage};
 use crate::store::roster::Roster;
@@ -58,7 +58,7 @@ pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'stati
     note.note(data).map(|()| purpose).map_err(|error| format!("its folder can't be marked: {error}"))
 }
 
-impl Service {
+impl Integrity {
     /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in the
     /// way, that is worth another try later.
     pub(super) async fn withdraw(&self, damage: &str) {
@@ -76,7 +76,7 @@ impl Service {
         if !is_last && (is_news || was_last) {
             tracing::error!(damage, "this node's data is damaged; it serves nobody from now on");
             // The clients go on elsewhere; one that does not take the message is not waited for.
-            let _ = tokio::time::timeout(PATIENCE, self.end_watches()).await;
+            let _ = tokio::time::timeout(PATIENCE, self.watch.stop()).await;
         }
         // Its log is whole. As long as nobody leads, the others may need what only that one has.
         let may_lead = if is_last {
@@ -85,7 +85,7 @@ impl Service {
             self.consensus.readiness.leader().is_none()
         };
         self.node.suffrage.renounce(!may_lead);
-        if !may_lead && self.is_leader() {
+        if !may_lead && self.consensus.is_leader() {
             match tokio::time::timeout(PATIENCE, self.members.transfer_here(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
                 Ok(Err(error)) => tracing::warn!(%error, "nobody takes the leadership over yet"),
@@ -111,17 +111,12 @@ impl Service {
 
     /// True if no other member votes.
     fn is_alone(&self, roster: &Roster) -> bool {
-        roster.voters_besides(self.node_id()).is_empty()
+        roster.voters_besides(self.node.id()).is_empty()
     }
 
     /// True if files hold something else than what was written to them, rather than what others don't have.
     fn has_damaged_files(&self) -> bool {
         self.node.store.damage().is_some() || self.node.store.tolerates_damage()
-    }
-
-    /// True if the log must stay as it is, for the state may have to be made of it anew.
-    pub(in crate::service) fn needs_its_log(&self) -> bool {
-        self.node.store.tolerates_damage() || self.node.soundness.has_withdrawn()
     }
 
     /// Says that the data is damaged, and goes on: nobody could serve in this node's place, and most of the
@@ -137,7 +132,7 @@ impl Service {
 
     /// Sees to it that the next start can make the state anew, and notes that it is to.
     async fn prepare_to_mend(&self, damage: &str, roster: &Roster) -> Result<(), String> {
-        if !roster.addrs.contains_key(&self.node_id()) {
+        if !roster.addrs.contains_key(&self.node.id()) {
             return Err("it is no member of the cluster any more, so stop it".to_owned());
         }
         let mut note = Rebuilding::over(&self.node.data, Stage::Due, damage, unix_ms());

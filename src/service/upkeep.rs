@@ -1,0 +1,55 @@
+//! Upkeep: the work that keeps a node's data small and sound, without anybody's asking.
+//!
+//! `space` looks after the disk, `snapshots` after the length of the log, `compactor` after old revisions,
+//! `quota` after the counts of quotas, and `integrity` after damage.
+
+use std::sync::Arc;
+
+use super::archivist::progress::Progress;
+use super::consensus::Consensus;
+use super::integrity::Integrity;
+use super::local::LocalNode;
+use super::members::Members;
+use super::retention::Retention;
+use super::{compactor, quota, snapshots, space};
+use crate::metrics::Counter;
+use crate::store::Allowance;
+use crate::watch::WatchHub;
+
+/// This node's upkeep.
+pub(crate) struct Upkeep {
+    pub(super) node: Arc<LocalNode>,
+    pub(super) consensus: Arc<Consensus>,
+    /// The bytes that the state may take.
+    pub(crate) allowance: Arc<Allowance>,
+    pub(super) retention: Retention,
+    /// How far the archive has come, for which the log waits.
+    pub(super) archivist: Arc<Progress>,
+    /// Compactions that this node made by itself.
+    pub(crate) compactions: Counter,
+    pub(crate) integrity: Arc<Integrity>,
+}
+
+impl Upkeep {
+    /// Begins tasks that end with Raft, and keep nothing open while they wait.
+    pub(crate) fn start(members: &Arc<Members>, archivist: Arc<Progress>, watch: WatchHub) -> Arc<Self> {
+        let (node, consensus) = (&members.node, &members.consensus);
+        let upkeep = Arc::new(Self {
+            node: Arc::clone(node),
+            consensus: Arc::clone(consensus),
+            allowance: Arc::new(Allowance::of(node.config.quota_bytes)),
+            retention: Retention::of(&node.config, &node.space),
+            archivist,
+            compactions: Counter::default(),
+            integrity: Integrity::start(members, watch),
+        });
+        let weak = || Arc::downgrade(&upkeep);
+        node.runtime.spawn(space::run(weak()));
+        node.runtime.spawn(snapshots::run(weak()));
+        node.runtime.spawn(quota::run(weak(), consensus.view.clone()));
+        if let Some(kept) = node.config.kept_history {
+            node.runtime.spawn(compactor::run(weak(), kept, consensus.view.clone()));
+        }
+        upkeep
+    }
+}
