@@ -219,7 +219,7 @@ pub async fn start_replica(
         soundness: Soundness::of(&data, config.compare_interval.is_some()),
         scans: Scans::default(),
     };
-    let service = Service::start(node, Arc::clone(&inflight), signed_tokens, visits);
+    let service = Service::start(node, &inflight, signed_tokens, visits);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.upkeep.integrity);

@@ -111,7 +111,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 const READ_IN_TURN: [&str; 1] = ["src/service"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 48] = [
+const STRAY_IMPLS: [&str; 42] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -132,7 +132,6 @@ const STRAY_IMPLS: [&str; 48] = [
     "src/service/application.rs",
     "src/service/backup.rs",
     "src/service/backup_status.rs",
-    "src/service/caller.rs",
     "src/service/cards.rs",
     "src/service/cluster.rs",
     "src/service/compactor.rs",
@@ -144,21 +143,16 @@ const STRAY_IMPLS: [&str; 48] = [
     "src/service/joining.rs",
     "src/service/kv.rs",
     "src/service/lease.rs",
-    "src/service/logins.rs",
     "src/service/management.rs",
     "src/service/member_list.rs",
     "src/service/promotion.rs",
     "src/service/quota.rs",
-    "src/service/report.rs",
     "src/service/snapshots.rs",
     "src/service/space.rs",
-    "src/service/start.rs",
-    "src/service/status.rs",
     "src/service/succession.rs",
     "src/service/txn.rs",
     "src/service/users.rs",
     "src/service/watches.rs",
-    "src/service/writes.rs",
     "src/watch/catch_up.rs",
 ];
 

@@ -23,7 +23,7 @@ impl Caller {
     /// [`Error::Invalid`] when very many are raised already, and as [`Self::write`].
     pub async fn set_alarm(&self, alarm: Alarm, raised: bool) -> Result<(i64, bool), Error> {
         self.may_manage().await?;
-        let known = self.service.known_alarms();
+        let known = self.service.node.known_alarms();
         if raised && known.len() >= MAX_ALARMS && !known.contains(&alarm) {
             return Err(Error::Invalid(format!("{} alarms are raised; disarm some of them", known.len())));
         }
@@ -53,6 +53,6 @@ impl Caller {
     /// When no leader confirms in time.
     pub async fn alarms(&self) -> Result<(i64, Vec<Alarm>), Error> {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
-        Ok((self.service.revision(), self.service.known_alarms()))
+        Ok((self.service.node.revision(), self.service.node.known_alarms()))
     }
 }

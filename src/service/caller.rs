@@ -8,6 +8,7 @@
 
 mod backups;
 mod quotas;
+mod writes;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,9 +22,9 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::OnceCell;
 
 pub use self::backups::BackupPlace;
+use super::Service;
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
-use super::handle::Service;
 use super::load::{Asker, Place};
 use super::local::url;
 use super::signed_tokens::SignedTokens;
@@ -143,8 +144,8 @@ pub(super) struct Reading<'a> {
 impl Service {
     /// The caller who shows these credentials. They are looked at with its first request.
     pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
-        let secrets = [self.node.secret(), self.operator_token.get().map(String::as_str)];
-        let signed = self.signed_tokens.as_ref();
+        let secrets = [self.node.secret(), self.logins.operator_token.get().map(String::as_str)];
+        let signed = self.logins.signed_tokens.as_ref();
         let Credentials { by_tls, from, reads_only, .. } = credentials;
         let shown = Shown::of(credentials, secrets.into_iter().flatten(), signed);
         Caller {
@@ -226,7 +227,7 @@ impl Caller {
 
     /// The id of the node that is asked.
     pub fn node_id(&self) -> NodeId {
-        self.service.node_id()
+        self.service.node.id()
     }
 
     /// The URL at which members reach one of them.
@@ -242,7 +243,7 @@ impl Caller {
 
     /// Sizes that requests must keep.
     pub fn limits(&self) -> &Limits {
-        self.service.limits()
+        self.service.node.limits()
     }
 
     /// Makes a client's token part of a command.
@@ -451,18 +452,18 @@ impl Caller {
 
     async fn verify(&self, name: &str, password: &str, deadline: Deadline) -> Result<u64, Error> {
         let service = &self.service;
-        if let Some(at) = service.recall_password(name, password) {
+        if let Some(at) = service.logins.recall_password(name, password) {
             return Ok(at);
         }
         let rules = service.node.store.rules_now();
-        match service.verify_password(name, password, deadline).await {
+        match service.logins.verify_password(name, password, deadline).await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
                 service.consensus.wait_for(Consistency::Linearizable, deadline).await?;
                 if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
                     return Err(refusal.into());
                 }
-                service.verify_password(name, password, deadline).await
+                service.logins.verify_password(name, password, deadline).await
             }
             verified => verified,
         }
@@ -562,7 +563,7 @@ impl Caller {
             None => self.enter(calls, &author)?,
         };
         self.service.node.refuse_if_corrupt()?;
-        self.service.heat.note(request);
+        self.service.stats.heat.note(request);
         Ok(Reading { deadline, rules, _place: place })
     }
 

@@ -1,20 +1,35 @@
-//! Counts of what a node was asked for.
+//! The figures that the service keeps itself: of what it was asked for, and of what lies above it.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::heat::Heat;
 use crate::error::Error;
-use crate::metrics::{Counter, Histogram};
+use crate::metrics::{Counter, Figures, Histogram};
 
-/// Counts of what was asked for; they only go up.
-#[derive(Debug, Default)]
-pub(super) struct RequestCounters {
+/// The figures of a service.
+pub(super) struct Stats {
+    pub(super) started: Instant,
     pub(super) writes: Counter,
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
+    /// The keys that reads and writes are for.
+    pub(super) heat: Heat,
+    /// Figures of what lies above the service.
+    pub(super) more_figures: OnceLock<MoreFigures>,
+    /// Tells the days until a certificate of the node ends.
+    pub(super) certificate_days: OnceLock<CertificateDays>,
 }
+
+/// Adds figures to those of the service.
+type MoreFigures = Box<dyn Fn(&mut Figures) + Send + Sync>;
+
+/// The days until the first certificate of this node ends.
+type CertificateDays = Box<dyn Fn() -> i64 + Send + Sync>;
 
 /// How many writes failed, by the stable code of their error.
 #[derive(Debug, Default)]
@@ -45,7 +60,20 @@ impl Failures {
 const TROUBLES: [&str; 6] =
     ["internal", "no_space", "not_leader", "outcome_unknown", "overloaded", "unavailable"];
 
-impl RequestCounters {
+impl Stats {
+    pub(super) fn new() -> Self {
+        Self {
+            started: Instant::now(),
+            writes: Counter::default(),
+            write_times: Histogram::default(),
+            write_failures: Failures::default(),
+            txns: Counter::default(),
+            heat: Heat::new(tokio::time::Instant::now()),
+            more_figures: OnceLock::new(),
+            certificate_days: OnceLock::new(),
+        }
+    }
+
     /// Counts a write that was refused before it began.
     pub(super) fn refuse_write(&self, refusal: &Error) {
         self.writes.increment();

@@ -1,76 +1,30 @@
-//! The cheap clone that the fronts hold, and the parts behind it.
+//! The calls that need no caller: the state of the node as probes and headers tell it, and its set-up.
 
-use super::upkeep::Upkeep;
+use super::Service;
 
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::application::Application;
-use super::backups::Backups;
-use super::consensus::Consensus;
-use super::counters::RequestCounters;
-use super::heat::Heat;
+use super::consistency::Consistency;
 use super::introduction::{Greeting, Introduction};
-use super::leases::Leases;
-use super::load::Load;
-use super::local::LocalNode;
-use super::members::Members;
-use super::passwords::Passwords;
 use super::readiness::Contact;
-use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
+use crate::deadline::Deadline;
 use crate::error::Error;
-use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
 use crate::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
 };
 use crate::openraft_network::inbound::Sender;
 use crate::visits::Visits;
-use crate::watch::WatchHub;
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;
-
-/// The node's service.
-pub struct Service {
-    pub(super) node: Arc<LocalNode>,
-    pub(crate) consensus: Arc<Consensus>,
-    pub(crate) members: Arc<Members>,
-    /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
-    pub(super) signed_tokens: Option<SignedTokens>,
-    /// Users' limits and the access log, if there are any.
-    pub(super) visits: Option<Visits>,
-    pub(super) inflight: Arc<InflightBytes>,
-    pub(crate) backups: Arc<Backups>,
-    pub(crate) upkeep: Arc<Upkeep>,
-    pub(super) leases: Arc<Leases>,
-    pub(super) watch: WatchHub,
-    /// The load that callers bring.
-    pub(super) load: Load,
-    /// The keys that it is for.
-    pub(super) heat: Heat,
-    pub(super) passwords: Passwords,
-    /// The token of whoever operates this node's machine.
-    pub(super) operator_token: OnceLock<String>,
-    pub(super) counters: Arc<RequestCounters>,
-    pub(super) started: Instant,
-    /// Figures of what lies above the service.
-    pub(super) more_figures: OnceLock<MoreFigures>,
-    /// Tells the days until a certificate of the node ends.
-    pub(super) certificate_days: OnceLock<CertificateDays>,
-}
-
-/// Adds figures to those of the service.
-pub(super) type MoreFigures = Box<dyn Fn(&mut Figures) + Send + Sync>;
-
-/// The days until the first certificate of this node ends.
-pub(super) type CertificateDays = Box<dyn Fn() -> i64 + Send + Sync>;
 
 impl Service {
     /// This node's id.
@@ -81,7 +35,7 @@ impl Service {
     /// Lets whoever has `token` do everything on this node; the first call counts.
     pub fn trust_operator(&self, token: String) {
         // Once for a node, at its start.
-        let _ = self.operator_token.set(token);
+        let _ = self.logins.operator_token.set(token);
     }
 
     /// Begins the visits of clients' requests, where users have limits or an access log is kept.
@@ -92,14 +46,14 @@ impl Service {
     /// Shows what `figures` adds among this node's metrics; the first call counts.
     pub fn show_figures(&self, figures: impl Fn(&mut Figures) + Send + Sync + 'static) {
         // Once for a node, at its start.
-        let _ = self.more_figures.set(Box::new(figures));
+        let _ = self.stats.more_figures.set(Box::new(figures));
     }
 
     /// Shows in the node's status for how many `days` its certificates are still valid; the first call
     /// counts.
     pub fn show_certificates(&self, days: impl Fn() -> i64 + Send + Sync + 'static) {
         // Once for a node, at its start.
-        let _ = self.certificate_days.set(Box::new(days));
+        let _ = self.stats.certificate_days.set(Box::new(days));
     }
 
     /// Ends all watches, and tells their clients that this node stops.
@@ -218,5 +172,25 @@ impl Service {
     /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
     pub fn state_quota(&self) -> Option<(u64, u64)> {
         self.upkeep.allowance.read()
+    }
+
+    /// Whether callers are asked who they are, as far as this node knows.
+    pub fn asks_callers(&self) -> bool {
+        self.node.store.rules().is_enabled()
+    }
+
+    /// Waits until this node knows whether callers are asked who they are.
+    ///
+    /// The leader changes the members for any of them that asks. Without a secret, one that was away when
+    /// authentication was enabled, or is new, would ask for strangers too.
+    ///
+    /// # Errors
+    /// When no leader says how far the log goes, or this node does not get there in time.
+    pub async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
+        let is_asked = self.node.secret().is_some() || self.node.store.rules().is_enabled();
+        if is_asked || self.is_leader() {
+            return Ok(());
+        }
+        self.consensus.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
     }
 }

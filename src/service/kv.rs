@@ -26,7 +26,7 @@ impl Caller {
     /// When no leader confirms in time.
     pub async fn revision_as_of(&self, consistency: Consistency) -> Result<i64, Error> {
         self.look(Request::Look, consistency, self.deadline()).await?;
-        Ok(self.service.revision())
+        Ok(self.service.node.revision())
     }
 
     /// Reads one page of a range.

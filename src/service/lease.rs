@@ -117,7 +117,7 @@ impl Caller {
                 }
                 // Ending it goes on with the leader's ticks, which may come first.
                 Err(Error::LeaseNotFound { id }) => match ended {
-                    Some(revision) => return Ok(self.service.revision().max(revision)),
+                    Some(revision) => return Ok(self.service.node.revision().max(revision)),
                     None => return Err(Error::LeaseNotFound { id }),
                 },
                 Err(error) => return Err(error),
@@ -168,7 +168,7 @@ impl Caller {
         self.look(request, Consistency::Linearizable, deadline).await?;
         let service = &self.service;
         let known = service.node.store.leases().remaining(id, StdInstant::now());
-        let revision = service.revision();
+        let revision = service.node.revision();
         let Some((lease, ttl)) = known else {
             let (keys, counted) = Default::default();
             return Ok(LeaseStatus { revision, id, ttl: -1, granted_ttl: 0, keys, counted });
@@ -195,7 +195,7 @@ impl Caller {
     pub async fn leases(&self) -> Result<(i64, Vec<i64>), Error> {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
         let ids = self.service.node.store.leases().ids();
-        Ok((self.service.revision(), ids))
+        Ok((self.service.node.revision(), ids))
     }
 }
 

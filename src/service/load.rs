@@ -83,6 +83,7 @@ impl Reason {
 /// The load of a node.
 pub(super) struct Load {
     node: NodeId,
+    inflight: Arc<InflightBytes>,
     bytes: SharedBytes,
     places: Places,
     rates: Rates,
@@ -100,6 +101,7 @@ impl Load {
         let now = Instant::now();
         Self {
             node,
+            inflight: Arc::clone(inflight),
             bytes: SharedBytes::new(inflight),
             places: Places::new(max_calls),
             rates: Rates::new(limits, now),
@@ -168,8 +170,10 @@ impl Load {
         }
     }
 
-    /// Adds the calls in progress, and those that were refused.
+    /// Adds the bytes in flight, the calls in progress, and those that were refused.
     pub(super) fn figures(&self, out: &mut Figures) {
+        let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
+        out.gauge("inflight_bytes", inflight, self.inflight.held());
         let taken = CallKind::ALL.map(|calls| {
             let label = vec![("calls", calls.name().to_owned())];
             (label, self.places.taken(calls))

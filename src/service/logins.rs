@@ -1,6 +1,10 @@
 //! Whether a name and a password belong together, by the rules that this node knows.
 
-use super::handle::Service;
+use std::sync::{Arc, OnceLock};
+
+use super::SignedTokens;
+use super::local::LocalNode;
+use super::passwords::Passwords;
 use crate::access::AccessRefusal;
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -10,7 +14,23 @@ const MAX_PASSWORD_BYTES: usize = 72;
 /// The highest cost of a hash that a client made: some seconds of work.
 const BEARABLE_COST: u32 = 16;
 
-impl Service {
+/// The means by which callers prove who they are.
+pub(super) struct Logins {
+    node: Arc<LocalNode>,
+    passwords: Passwords,
+    /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
+    pub(super) signed_tokens: Option<SignedTokens>,
+    /// The token of the operator of this node's machine.
+    pub(super) operator_token: OnceLock<String>,
+}
+
+impl Logins {
+    pub(super) fn new(node: &Arc<LocalNode>, signed_tokens: Option<SignedTokens>) -> Self {
+        node.store.tokens().set_ttl(node.config.auth_token_ttl);
+        let passwords = Passwords::new(node.config.bcrypt_cost);
+        Self { node: Arc::clone(node), passwords, signed_tokens, operator_token: OnceLock::new() }
+    }
+
     /// The hash of a password that is to be stored; empty for an empty one, which lets nobody in.
     ///
     /// # Errors
@@ -25,9 +45,9 @@ impl Service {
         let passwords = &self.passwords;
         let cost = passwords.cost;
         let hashed = passwords.run(move || bcrypt::hash_with_result(password, cost)).await;
-        let parts = hashed.ok_or_else(|| Error::Overloaded { node: self.node_id() })?;
+        let parts = hashed.ok_or_else(|| Error::Overloaded { node: self.node.id() })?;
         let parts = parts
-            .map_err(|error| Error::Internal { node: self.node_id(), reason: format!("bcrypt: {error}") })?;
+            .map_err(|error| Error::Internal { node: self.node.id(), reason: format!("bcrypt: {error}") })?;
         // As etcd writes it, which a snapshot may be restored by.
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
@@ -72,7 +92,7 @@ impl Service {
             is_bearable && bcrypt::verify(password, &hash).unwrap_or(false)
         };
         let verified = tokio::time::timeout_at(deadline.at, passwords.run(work)).await.ok().flatten();
-        let is_right = verified.ok_or_else(|| Error::Overloaded { node: self.node_id() })?;
+        let is_right = verified.ok_or_else(|| Error::Overloaded { node: self.node.id() })?;
         if !is_right {
             return Err(AccessRefusal::WrongPassword.into());
         }

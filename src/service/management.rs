@@ -3,11 +3,9 @@
 //! Who may do so is found out here; the work itself is described where it is done.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use super::caller::Caller;
 use super::consistency::Consistency;
-use super::handle::Service;
 use super::heat::LoadByPrefix;
 use super::introduction::Introduction;
 use super::load::Place;
@@ -18,7 +16,6 @@ use super::status::{ClusterStatus, StateHash};
 use crate::NodeId;
 use crate::access::Request;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
-use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 
@@ -26,28 +23,6 @@ use crate::keyspace::KeyRange;
 const MAX_AWAITED: usize = 100;
 /// The longest URL.
 const MAX_URL_BYTES: usize = 1_024;
-
-impl Service {
-    /// Whether callers are asked who they are, as far as this node knows.
-    pub fn asks_callers(&self) -> bool {
-        self.node.store.rules().is_enabled()
-    }
-
-    /// Waits until this node knows whether callers are asked who they are.
-    ///
-    /// The leader changes the members for any of them that asks. Without a secret, one that was away when
-    /// authentication was enabled, or is new, would ask for strangers too.
-    ///
-    /// # Errors
-    /// When no leader says how far the log goes, or this node does not get there in time.
-    pub async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
-        let is_asked = self.node.secret().is_some() || self.node.store.rules().is_enabled();
-        if is_asked || self.is_leader() {
-            return Ok(());
-        }
-        self.consensus.wait_for(Consistency::Linearizable, Deadline::after(patience)).await
-    }
-}
 
 impl Caller {
     /// Whether the members, or who leads them, may be changed by the rules of now; gives the place of the
@@ -179,7 +154,7 @@ impl Caller {
     pub async fn load_by_prefix(&self) -> Result<LoadByPrefix, Error> {
         let author = self.ask(Request::Look).await?;
         let rules = self.service.node.store.rules_now();
-        let LoadByPrefix { seconds, mut prefixes } = self.service.heat.read();
+        let LoadByPrefix { seconds, mut prefixes } = self.service.stats.heat.read();
         prefixes.retain(|load| {
             let keys = KeyRange::prefix(load.prefix.clone());
             rules.judge_reading(&author, &keys).is_none()

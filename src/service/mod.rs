@@ -28,6 +28,7 @@ mod leadership;
 pub mod lease;
 mod leases;
 pub(crate) mod local;
+mod login;
 pub mod member_list;
 pub mod members;
 pub mod read_index;
@@ -80,14 +81,27 @@ mod signed_tokens;
 pub(crate) mod soundness;
 mod space;
 mod standing;
-mod start;
 mod surveys;
 mod token_clock;
 mod view;
 mod write_places;
 mod write_queue;
 
+use std::sync::Arc;
+
+use self::backups::Backups;
+use self::consensus::Consensus;
+use self::counters::Stats;
+use self::leases::Leases;
+use self::load::Load;
+use self::local::LocalNode;
+use self::logins::Logins;
+use self::members::Members;
+use self::upkeep::Upkeep;
+use crate::inflight::InflightBytes;
 pub use crate::openraft_network::traffic::PeerFigures;
+use crate::visits::Visits;
+use crate::watch::{WatchHub, WatchOptions};
 pub use application::{Application, NotTakenIn};
 pub use backup::{BACKUP_HELD_BYTES, Backup};
 pub use backup_status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
@@ -96,7 +110,6 @@ pub use consistency::Consistency;
 pub use credentials::Credentials;
 pub use etcd_export::{EtcdExport, EtcdSnapshot};
 pub use founding::Gathering;
-pub use handle::Service;
 pub use heat::{LoadByPrefix, PrefixLoad};
 pub use history::{KeyHistory, NotedMoment};
 pub use integrity::{Call, Waiting, start_again_over};
@@ -110,3 +123,58 @@ pub use signed_tokens::SignedTokens;
 pub use snapshots::SnapshotInfo;
 pub use status::{ClusterStatus, Identity, MemberStatus, StateHash};
 pub use watches::{NotWatched, Watches};
+
+/// The node's service: the parts that do the work, and what it takes to let callers in.
+pub struct Service {
+    node: Arc<LocalNode>,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) members: Arc<Members>,
+    leases: Arc<Leases>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) upkeep: Arc<Upkeep>,
+    watch: WatchHub,
+    logins: Logins,
+    /// The load that callers bring.
+    load: Load,
+    /// Users' limits and the access log, if there are any.
+    visits: Option<Visits>,
+    stats: Stats,
+}
+
+impl Service {
+    /// Starts all parts on `node`, each after those that it needs. Their tasks end with Raft.
+    pub(crate) fn start(
+        node: LocalNode,
+        inflight: &Arc<InflightBytes>,
+        signed_tokens: Option<SignedTokens>,
+        visits: Option<Visits>,
+    ) -> Arc<Self> {
+        let node = Arc::new(node);
+        let logins = Logins::new(&node, signed_tokens);
+        let consensus = Consensus::start(&node, inflight);
+        let usual = WatchOptions::default();
+        let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
+        let progress_interval = progress_interval.unwrap_or(usual.progress_interval);
+        let watch =
+            WatchHub::start(node.store.clone(), WatchOptions { progress_interval, ..usual }, &node.runtime);
+        let members = Members::start(&consensus);
+        let leases = Leases::start(&consensus);
+        let backups = Backups::start(&members);
+        let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
+        let load = Load::new(node.id(), node.limits().max_inflight_requests, &node.limits().rates, inflight);
+        let stats = Stats::new();
+        Arc::new(Self {
+            node,
+            consensus,
+            members,
+            leases,
+            backups,
+            upkeep,
+            watch,
+            logins,
+            load,
+            visits,
+            stats,
+        })
+    }
+}

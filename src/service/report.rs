@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use openraft::ServerState;
 use serde_json::{Value, json};
 
-use super::handle::Service;
+use super::Service;
 use crate::NodeId;
 use crate::metrics::{Buckets, Figures, Form};
 use crate::openraft_network::traffic::PeerFigures;
@@ -91,7 +91,7 @@ impl Service {
     pub fn vitals(&self) -> Vitals {
         let metrics = self.node.metrics();
         let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
-        let requests = &self.counters;
+        let requests = &self.stats;
         let waiting_writes = self.consensus.backlog.len();
         let state_bytes = self.node.store.store().disk_bytes();
         let space = &self.node.space;
@@ -106,7 +106,7 @@ impl Service {
             node_id: metrics.id,
             has_leader: self.consensus.readiness.leader().is_some(),
             is_leader: metrics.state == ServerState::Leader,
-            is_learner: self.is_learner(),
+            is_learner: self.consensus.is_learner(),
             leader_changes: self.consensus.counters.leader_changes.get(),
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),
@@ -129,7 +129,7 @@ impl Service {
         self.request_figures(&mut figures);
         self.peer_figures(&mut figures);
         self.watch_figures(&mut figures);
-        if let Some(more) = self.more_figures.get() {
+        if let Some(more) = self.stats.more_figures.get() {
             more(&mut figures);
         }
         figures.process();
@@ -273,7 +273,7 @@ impl Service {
     }
 
     fn request_figures(&self, out: &mut Figures) {
-        let requests = &self.counters;
+        let requests = &self.stats;
         out.counter("writes", "Writes asked of this node", requests.writes.get());
         out.counter(
             "writes_forwarded",
@@ -298,15 +298,13 @@ impl Service {
         );
         out.counter("txns", "Transactions asked of this node", requests.txns.get());
         out.gauge("leases", "Leases that live", self.node.store.leases().len());
-        out.gauge("alarms", "Alarms that are raised", self.known_alarms().len());
+        out.gauge("alarms", "Alarms that are raised", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());
         out.counter(
             "leases_expired",
             "Leases that this node ended as the leader, as their time was up",
             self.leases.expired.get(),
         );
-        let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
-        out.gauge("inflight_bytes", inflight, self.inflight.held());
         self.load.figures(out);
         if let Some(visits) = self.visits() {
             visits.figures(out);

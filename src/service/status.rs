@@ -8,7 +8,7 @@ use openraft::metrics::RaftMetrics;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::handle::Service;
+use super::Service;
 use super::members::status::{RaisedAlarm, Status};
 use crate::error::Error;
 use crate::metrics::resident_bytes;
@@ -78,7 +78,7 @@ impl Service {
         Identity {
             // Zero stands for none, here and at the clients.
             cluster_id: self.node.data.belonging().map_or(0, |it| it.cluster_id.0.max(1)),
-            member_id: self.node_id(),
+            member_id: self.node.id(),
             term: self.consensus.view.borrow().vote.leader_id.term,
         }
     }
@@ -92,8 +92,8 @@ impl Service {
         let index = |log_id: Option<crate::LogId>| log_id.map(|it| it.index);
         let not_ready_reason = self.consensus.trouble();
         Status {
-            node_id: self.node_id(),
-            cluster_id: self.cluster_id(),
+            node_id: self.node.id(),
+            cluster_id: self.node.cluster_id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: store.feature_level(),
             addr: self.node.addrs.advertise.clone(),
@@ -117,9 +117,9 @@ impl Service {
             disk_total_bytes: room.total,
             disk_reserve_bytes: self.node.space.reserve(),
             resident_bytes: resident_bytes(),
-            uptime_seconds: self.started.elapsed().as_secs(),
-            alarms: self.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
-            certificate_days: self.certificate_days.get().map(|days| days()),
+            uptime_seconds: self.stats.started.elapsed().as_secs(),
+            alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
+            certificate_days: self.stats.certificate_days.get().map(|days| days()),
             damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
             superseded: self.node.transport.departed(),
@@ -127,7 +127,7 @@ impl Service {
     }
 
     fn role(&self, metrics: &RaftMetrics<TypeConfig>) -> &'static str {
-        let is_member = metrics.membership_config.get_node(&self.node_id()).is_some();
+        let is_member = metrics.membership_config.get_node(&self.node.id()).is_some();
         match metrics.state {
             ServerState::Leader => "leader",
             ServerState::Follower => "follower",
@@ -174,6 +174,6 @@ impl Service {
                 error,
             }
         });
-        Ok(ClusterStatus { cluster_id: self.cluster_id(), leader_id, members: members.collect() })
+        Ok(ClusterStatus { cluster_id: self.node.cluster_id(), leader_id, members: members.collect() })
     }
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::caller::Caller;
 use super::check::{check_range, check_txn};
 use super::consistency::Consistency;
-use super::handle::Service;
 use crate::access::Request;
 use crate::command::{
     Command, Idempotency, MAX_BUMPED_REVISION, Op, OpOutcome, OutcomeResult, Txn, TxnOutcome, Write,
@@ -43,7 +42,7 @@ impl Caller {
         consistency: Consistency,
     ) -> Result<(i64, TxnOutcome), Error> {
         check_txn(&txn, self.limits())?;
-        self.service.counters.txns.increment();
+        self.service.stats.txns.increment();
         if txn.is_read_only() {
             return self.read_txn(txn, consistency).await;
         }
@@ -102,7 +101,7 @@ impl Caller {
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<i64, Error> {
         let outcome = self.write(Command::of(Write::Compact { revision })).await?;
         if physical {
-            self.service.reclaimed(revision, self.deadline()).await?;
+            self.reclaimed(revision).await?;
         }
         Ok(outcome.revision)
     }
@@ -147,12 +146,11 @@ impl Caller {
         }
         self.service.node.scan(self.holder(), deadline, read).await
     }
-}
 
-impl Service {
     /// Waits until this node holds nothing that only revisions below `revision`
     /// needed.
-    async fn reclaimed(&self, revision: i64, deadline: Deadline) -> Result<(), Error> {
+    async fn reclaimed(&self, revision: i64) -> Result<(), Error> {
+        let deadline = self.deadline();
         let late = |what: &str| {
             Error::StillRunning(format!(
                 "revision {revision} is compacted, but node {} {what}",
@@ -161,21 +159,21 @@ impl Service {
         };
         // Compaction takes effect with the batch that applies it, and this node may
         // have forwarded it and not applied it yet.
-        let mut applied = self.node.store.watch_applied();
-        let reached = applied.wait_for(|_| self.node.store.store().compacted_revision() >= revision);
+        let mut applied = self.service.node.store.watch_applied();
+        let reached = applied.wait_for(|_| self.service.node.store.store().compacted_revision() >= revision);
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => {}
-            Ok(Err(_)) => return Err(self.node.state_machine_stopped()),
+            Ok(Err(_)) => return Err(self.service.node.state_machine_stopped()),
             Err(_) => return Err(late("does not know it yet")),
         }
-        let store = self.node.store.clone();
+        let store = self.service.node.store.clone();
         let until = deadline.at.into_std();
-        let waiting = self.node.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
+        let waiting = self.service.node.runtime.spawn_blocking(move || store.store().wait_reclaimed(until));
         match waiting.await {
             Ok(Ok(true)) => Ok(()),
             Ok(Ok(false)) => Err(late("is still removing what it made obsolete")),
-            Ok(Err(error)) => Err(self.node.internal(error)),
-            Err(error) => Err(self.node.internal(error)),
+            Ok(Err(error)) => Err(self.service.node.internal(error)),
+            Err(error) => Err(self.service.node.internal(error)),
         }
     }
 }

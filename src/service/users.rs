@@ -1,95 +1,13 @@
-//! Users and roles: logging in, looking at them, and changing them.
+//! Users and roles: looking at them, and changing them.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use kvorum_jwt::SignError;
 
 use super::caller::Caller;
 use super::consistency::Consistency;
-use super::credentials::fingerprint;
-use super::handle::Service;
-use crate::access::{AccessChange, AccessRefusal, Author, MEMBERS_KEY, Request, Right, Rules};
+use crate::access::{AccessChange, Request, Right, Rules};
 use crate::command::{Command, Write};
-use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-
-/// Letters of a token.
-const TOKEN_LETTERS: usize = 22;
-/// How often a login is tried again whose user was changed meanwhile.
-const LOGINS: usize = 3;
-
-impl Service {
-    /// Checks name and password, and answers a token that is valid on all members.
-    ///
-    /// # Errors
-    /// [`Error::Access`] when they do not belong together or nobody has to log in, and when the
-    /// cluster can't take note of it.
-    pub async fn log_in(&self, name: &str, password: &str) -> Result<String, Error> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            // A user who was made through another node is known here too.
-            let deadline = self.node.deadline();
-            self.consensus.wait_for(Consistency::Linearizable, deadline).await?;
-            if !self.node.store.rules().is_enabled() {
-                return Err(AccessRefusal::NotEnabled.into());
-            }
-            // Always anew: the work of a login also bounds how many tokens somebody can make.
-            let at = self.verify_password(name, password, deadline).await?;
-            if let Some(signed) = &self.signed_tokens {
-                let rules = self.node.store.rules_now();
-                if !rules.recognizes(name, at) {
-                    if tries < LOGINS {
-                        continue;
-                    }
-                    return Err(AccessRefusal::WrongPassword.into());
-                }
-                return signed.sign(name, rules.revision()).map_err(|error| not_signed(&error));
-            }
-            let letters = random_letters().map_err(|error| self.node.internal(error))?;
-            let login = Write::Login { name: name.to_owned(), token: fingerprint(&letters), at };
-            match self.write(Command::of(login), self.node.deadline()).await {
-                Ok(_) => {
-                    // The login is applied here, so that its place in the log is no later.
-                    let index = self.node.store.applied_index().load(Ordering::Acquire);
-                    return Ok(format!("{letters}.{index}"));
-                }
-                Err(Error::Access(AccessRefusal::WrongPassword)) if tries < LOGINS => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-}
-
-fn not_signed(error: &SignError) -> Error {
-    Error::Conflict { code: "no_signing_key", message: error.to_string() }
-}
-
-impl Service {
-    /// Gives the members a key by which they know each other, unless they have one: once callers
-    /// are asked who they are, nobody may pass for a member who has none. It comes before the
-    /// first change of users, so that all members have it before it counts.
-    async fn share_members_key(&self, patience: Duration) -> Result<(), Error> {
-        if self.node.store.rules().members_key().is_some() {
-            return Ok(());
-        }
-        let letters = random_letters().map_err(|error| self.node.internal(error))?;
-        let key = format!("{MEMBERS_KEY}{letters}");
-        let sharing = Command::of(Write::Access(AccessChange::ShareKey { key }));
-        self.write(sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
-    }
-}
-
-fn random_letters() -> Result<String, getrandom::Error> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let mut random = [0_u8; TOKEN_LETTERS];
-    getrandom::fill(&mut random)?;
-    let letter = |byte: &u8| LETTERS.get(usize::from(byte % 64)).map_or('A', |letter| char::from(*letter));
-    Ok(random.iter().map(letter).collect())
-}
 
 impl Caller {
     /// The rules, which have every change that was acknowledged before the call.
@@ -176,7 +94,7 @@ impl Caller {
         // Hashing is work, and not for everybody.
         self.ask(Request::Operate).await?;
         let no_password = password.is_none();
-        let hash = self.service.hash_password(password.unwrap_or_default()).await?;
+        let hash = self.service.logins.hash_password(password.unwrap_or_default()).await?;
         self.change_access(AccessChange::AddUser { name, hash, no_password }).await
     }
 
@@ -194,7 +112,7 @@ impl Caller {
     /// As [`Self::change_access`].
     pub async fn set_password(&self, name: String, password: String) -> Result<(), Error> {
         self.ask(Request::Operate).await?;
-        let hash = self.service.hash_password(password).await?;
+        let hash = self.service.logins.hash_password(password).await?;
         self.change_access(AccessChange::SetPassword { name, hash }).await
     }
 }

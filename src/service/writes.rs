@@ -1,81 +1,17 @@
-//! Writes of callers: checked, judged and counted on their way to consensus.
+//! The way of an allowed write to consensus: refused early if it would be refused anyway, and counted.
 
 use tokio::time::Instant;
 
-use super::caller::Caller;
+use super::Service;
 use super::check::{check_key, check_value};
-use super::consistency::Consistency;
-use super::handle::Service;
-use super::load::Place;
-use crate::access::{AccessRefusal, Author, Request};
-use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Proposal, Write};
-use crate::config::CallKind;
+use crate::command::{Command, Outcome, OutcomeResult, Proposal, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
 
-impl Caller {
-    /// Commits and applies `command` and returns what it did.
-    ///
-    /// # Errors
-    /// When that is not allowed, a limit is exceeded, the condition does not hold, or the
-    /// cluster can't carry it out. [`Error::Unknown`] alone means that it may still
-    /// happen; with any other error it certainly does not.
-    pub async fn write(&self, command: Command) -> Result<Outcome, Error> {
-        self.service.check_limits(&command)?;
-        let author = self.begin_write(&command).await?;
-        let entered = self.enter_write(&command, &author);
-        let _place = entered.inspect_err(|refusal| self.service.counters.refuse_write(refusal))?;
-        self.service.heat.note(Request::Write(&command));
-        if author != Author::Anyone || !self.has_shown_something() {
-            return self.service.write(command.by(author), self.deadline()).await;
-        }
-        match self.service.write(command.clone().by(author), self.deadline()).await {
-            // This node did not know yet that callers are asked who they are.
-            Err(Error::Access(AccessRefusal::Anonymous)) => {
-                self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
-                let author = self.begin_write(&command).await?;
-                self.service.write(command.by(author), self.deadline()).await
-            }
-            written => written,
-        }
-    }
-
-    /// A place for a write, unless it would be answered too late. Writes that give room back while there
-    /// is none never want for one.
-    fn enter_write(&self, command: &Command, author: &Author) -> Result<Place<'_>, Error> {
-        let changes_keys = matches!(
-            command.write,
-            Write::Put { .. } | Write::Delete { .. } | Write::Txn(_) | Write::LeaseGrant { .. }
-        );
-        if !changes_keys {
-            return self.enter(CallKind::Administration, author);
-        }
-        if self.goes_on {
-            return self.enter(CallKind::Writes, author);
-        }
-        // One whose caller has no patience for all those before it would only end with an unknown fate, and hold
-        // up the others.
-        let entered = match self.service.consensus.expected_wait() {
-            Some(expected) if expected > self.stays() => {
-                Err(self.service.load.too_late(expected, self.stays()))
-            }
-            Some(_) | None => self.enter(CallKind::Writes, author),
-        };
-        let store = &self.service.node.store;
-        if entered.is_err()
-            && !command.write.may_add()
-            && store.store().alarm_of(AlarmKind::NoSpace).is_some()
-        {
-            return self.enter(CallKind::Administration, author);
-        }
-        entered
-    }
-}
-
 impl Service {
-    /// The same for a command whose author is known to be allowed to ask for it, or this node.
+    /// Commits and applies a command whose author is allowed to ask for it, or is this node.
     pub(super) async fn write(&self, command: Command, deadline: Deadline) -> Result<Outcome, Error> {
-        let counters = &self.counters;
+        let counters = &self.stats;
         counters.writes.increment();
         let begun = Instant::now();
         let result = self.write_inner(&command, deadline).await;
@@ -111,8 +47,8 @@ impl Service {
         }
     }
 
-    fn check_limits(&self, command: &Command) -> Result<(), Error> {
-        let limits = self.limits();
+    pub(super) fn check_limits(&self, command: &Command) -> Result<(), Error> {
+        let limits = self.node.limits();
         let (key, value) = match &command.write {
             Write::Put { key, value, .. } => (key, value.len()),
             Write::Delete { key } => (key, 0),
@@ -155,7 +91,7 @@ impl Service {
     }
 
     fn check_size(&self, proposal: &Proposal) -> Result<(), Error> {
-        let (size, limit) = (proposal.as_bytes().len(), self.limits().max_request_bytes);
+        let (size, limit) = (proposal.as_bytes().len(), self.node.limits().max_request_bytes);
         if size <= limit {
             return Ok(());
         }

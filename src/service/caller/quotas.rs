@@ -58,7 +58,7 @@ impl Caller {
     pub async fn quota(&self, prefix: &Bytes) -> Result<(i64, Quota), Error> {
         let keys = KeyRange::prefix(prefix.clone());
         self.look(Request::Read(&keys), Consistency::Linearizable, self.deadline()).await?;
-        Ok((self.service.revision(), self.known_quota(prefix)?))
+        Ok((self.service.node.revision(), self.known_quota(prefix)?))
     }
 
     /// The store's revision, and the quotas whose keys the caller may read, by prefix.
@@ -75,7 +75,7 @@ impl Caller {
         let quotas = self.service.node.store.store().quotas();
         let seen = quotas.iter().filter(|(prefix, _)| may_see(prefix));
         let seen = seen.map(|(prefix, quota)| (prefix.clone(), quota.clone())).collect();
-        Ok((self.service.revision(), seen))
+        Ok((self.service.node.revision(), seen))
     }
 
     fn known_quota(&self, prefix: &Bytes) -> Result<Quota, Error> {

@@ -1,0 +1,68 @@
+//! Writes of a caller: checked, judged and let in.
+
+use super::Caller;
+use crate::access::{AccessRefusal, Author, Request};
+use crate::command::{AlarmKind, Command, Outcome, Write};
+use crate::config::CallKind;
+use crate::error::Error;
+use crate::service::consistency::Consistency;
+use crate::service::load::Place;
+
+impl Caller {
+    /// Commits and applies `command` and returns what it did.
+    ///
+    /// # Errors
+    /// When that is not allowed, a limit is exceeded, the condition does not hold, or the
+    /// cluster can't carry it out. [`Error::Unknown`] alone means that it may still
+    /// happen; with any other error it certainly does not.
+    pub async fn write(&self, command: Command) -> Result<Outcome, Error> {
+        self.service.check_limits(&command)?;
+        let author = self.begin_write(&command).await?;
+        let entered = self.enter_write(&command, &author);
+        let _place = entered.inspect_err(|refusal| self.service.stats.refuse_write(refusal))?;
+        self.service.stats.heat.note(Request::Write(&command));
+        if author != Author::Anyone || !self.has_shown_something() {
+            return self.service.write(command.by(author), self.deadline()).await;
+        }
+        match self.service.write(command.clone().by(author), self.deadline()).await {
+            // This node did not know yet that callers are asked who they are.
+            Err(Error::Access(AccessRefusal::Anonymous)) => {
+                self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+                let author = self.begin_write(&command).await?;
+                self.service.write(command.by(author), self.deadline()).await
+            }
+            written => written,
+        }
+    }
+
+    /// A place for a write, unless it would be answered too late. Writes that give room back while there
+    /// is none never want for one.
+    fn enter_write(&self, command: &Command, author: &Author) -> Result<Place<'_>, Error> {
+        let changes_keys = matches!(
+            command.write,
+            Write::Put { .. } | Write::Delete { .. } | Write::Txn(_) | Write::LeaseGrant { .. }
+        );
+        if !changes_keys {
+            return self.enter(CallKind::Administration, author);
+        }
+        if self.goes_on {
+            return self.enter(CallKind::Writes, author);
+        }
+        // One whose caller has no patience for all those before it would only end with an unknown fate, and hold
+        // up the others.
+        let entered = match self.service.consensus.expected_wait() {
+            Some(expected) if expected > self.stays() => {
+                Err(self.service.load.too_late(expected, self.stays()))
+            }
+            Some(_) | None => self.enter(CallKind::Writes, author),
+        };
+        let store = &self.service.node.store;
+        if entered.is_err()
+            && !command.write.may_add()
+            && store.store().alarm_of(AlarmKind::NoSpace).is_some()
+        {
+            return self.enter(CallKind::Administration, author);
+        }
+        entered
+    }
+}
