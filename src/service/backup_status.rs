@@ -100,7 +100,7 @@ impl Backups {
         Some(Site { config, cluster_id: self.archivist.figures().line.unwrap_or(cluster_id) })
     }
 
-    pub(super) async fn backup_status(&self, patience: Duration) -> BackupStatus {
+    pub(crate) async fn backup_status(&self, patience: Duration) -> BackupStatus {
         let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
         status.target = Some(config.target.clone());
@@ -146,7 +146,7 @@ impl Backups {
     }
 
     /// The figures of the archive, if there is one.
-    pub(super) fn backup_figures(&self, out: &mut Figures) {
+    pub(crate) fn backup_figures(&self, out: &mut Figures) {
         if self.node.config.archive.is_none() {
             return;
         }

@@ -19,7 +19,7 @@ const NOTE: &str = "seeks-vote";
 
 /// Whether this node is to ask for a vote.
 #[derive(Debug)]
-pub(super) struct PendingPromotion {
+pub(crate) struct PendingPromotion {
     folder: PathBuf,
     seeks: watch::Sender<bool>,
 }

@@ -42,7 +42,7 @@ pub(super) async fn run(members: Weak<Members>, mut view: watch::Receiver<View>)
 
 impl Members {
     /// The cards that this node knows of.
-    pub(super) fn member_cards(&self) -> MemberCards {
+    pub(crate) fn member_cards(&self) -> MemberCards {
         stored_cards(&self.node.store.store()).unwrap_or_else(|error| {
             self.node.store.note_damage(&error);
             MemberCards::new()

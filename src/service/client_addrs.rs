@@ -12,7 +12,7 @@ const FRESH: Duration = Duration::from_secs(5);
 
 /// The addresses at which clients reach members, as these have told.
 #[derive(Debug, Default)]
-pub(super) struct ClientAddrs {
+pub(crate) struct ClientAddrs {
     members: Mutex<BTreeMap<NodeId, Heard>>,
 }
 

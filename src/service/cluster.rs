@@ -30,7 +30,7 @@ impl Members {
     ///
     /// # Errors
     /// [`Error::CatchUp`] when it takes too long: the learner stays and goes on.
-    pub(super) async fn add_learner(
+    pub(crate) async fn add_learner(
         &self,
         id: NodeId,
         addr: String,
@@ -46,7 +46,7 @@ impl Members {
     /// # Errors
     /// [`Error::CatchUp`] when it takes too long: the learner stays, goes on, and asks for its vote
     /// itself.
-    pub(super) async fn add_member(
+    pub(crate) async fn add_member(
         &self,
         id: Option<NodeId>,
         addr: String,
@@ -85,7 +85,7 @@ impl Members {
     /// # Errors
     /// When the set is empty, names unknown nodes, or no majority of it is
     /// reachable and `force` is off.
-    pub(super) async fn change_membership(
+    pub(crate) async fn change_membership(
         &self,
         voters: BTreeSet<NodeId>,
         force: bool,
@@ -103,7 +103,7 @@ impl Members {
     ///
     /// # Errors
     /// When it is no learner or is too far behind.
-    pub(super) async fn promote(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
+    pub(crate) async fn promote(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
         self.manage(ManageRequest::Promote { id }, patience).await.map(|_| ())
     }
 
@@ -113,7 +113,7 @@ impl Members {
     /// # Errors
     /// When it is no member, is the last voter, or no majority of the rest is
     /// reachable and `force` is off; when the successor can't vote yet.
-    pub(super) async fn remove_member(
+    pub(crate) async fn remove_member(
         &self,
         id: NodeId,
         successor: Option<NodeId>,
@@ -232,7 +232,7 @@ impl Members {
     ///
     /// # Errors
     /// When there is no such voter or it does not take over in time.
-    pub(super) async fn transfer_leader(
+    pub(crate) async fn transfer_leader(
         &self,
         to: Option<NodeId>,
         patience: Duration,

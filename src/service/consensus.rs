@@ -93,7 +93,7 @@ impl Consensus {
         Arc::new(Self { node, view, proposer, forwarder, read_index, readiness, backlog, counters })
     }
 
-    pub(super) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.view.borrow().clone()
     }
 
@@ -109,7 +109,7 @@ impl Consensus {
         membership.get_node(&node).is_some() && !membership.voter_ids().any(|voter| voter == node)
     }
 
-    pub(super) fn require_leadership(&self) -> Result<(), Error> {
+    pub(crate) fn require_leadership(&self) -> Result<(), Error> {
         let view = self.view.borrow();
         if view.state == ServerState::Leader {
             return Ok(());
@@ -131,7 +131,7 @@ impl Consensus {
     }
 
     /// Commits and applies `proposal`, wherever the leader is.
-    pub(super) async fn commit(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
+    pub(crate) async fn commit(&self, proposal: &Proposal, deadline: Deadline) -> Result<Outcome, Error> {
         self.on_leader(deadline, || async {
             if self.is_leader() {
                 self.propose(proposal.clone(), deadline).await
@@ -196,7 +196,7 @@ impl Consensus {
     }
 
     /// Proposes as the leader and waits until it is applied here.
-    pub(super) async fn propose(
+    pub(crate) async fn propose(
         &self,
         proposal: Proposal,
         deadline: Deadline,

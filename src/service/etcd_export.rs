@@ -80,7 +80,7 @@ impl Backups {
     ///
     /// # Errors
     /// [`Error::Overloaded`] when there is none.
-    pub(super) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
+    pub(crate) fn etcd_export(self: &Arc<Self>) -> Result<EtcdExport, Error> {
         Ok(EtcdExport { backups: Arc::clone(self), place: self.reserve()? })
     }
 

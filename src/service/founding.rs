@@ -109,7 +109,7 @@ impl Members {
     /// # Errors
     /// [`Error::Conflict`] when this node already belongs to a cluster,
     /// [`Error::Invalid`] when the members make no sense.
-    pub(super) async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
+    pub(crate) async fn init(&self, members: Vec<(NodeId, String)>) -> Result<(), Error> {
         let mine = self.node.id();
         let already = || Error::Conflict {
             code: "already_initialized",

@@ -207,7 +207,7 @@ impl Integrity {
     ///
     /// # Errors
     /// [`Error::Unavailable`] then: other nodes serve it.
-    pub(super) fn refuse_if_damaged(&self, request: Request<'_>) -> Result<(), Error> {
+    pub(crate) fn refuse_if_damaged(&self, request: Request<'_>) -> Result<(), Error> {
         if !self.node.soundness.has_withdrawn() || !rests_on_data(request) {
             return Ok(());
         }

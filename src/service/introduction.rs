@@ -292,7 +292,7 @@ impl Members {
     /// # Errors
     /// [`Error::Unavailable`] when none answers, [`Error::Conflict`] when it
     /// refuses to, as a node of another cluster does.
-    pub(super) async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
+    pub(crate) async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
         match self.probe(ANY_NODE, addr).await {
             Ok(introduction) => Ok(introduction),
             Err(CallError::Refused { message, .. }) => Err(Error::Conflict {
@@ -314,7 +314,7 @@ impl Members {
 ///
 /// # Errors
 /// When it does not answer, is not node `id`, or does not know the secret.
-pub(super) async fn greet(
+pub(crate) async fn greet(
     transport: &Transport,
     data: &DataDir,
     secret: Option<&str>,

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(super) use self::line::{Line, Turn};
-pub(super) use self::places::Place;
+pub(crate) use self::line::{Line, Turn};
+pub(crate) use self::places::Place;
 use self::places::{NoPlace, Places};
 use self::rates::{Rates, TooFast};
 use crate::NodeId;
@@ -40,11 +40,11 @@ const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 /// Somebody who asks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker<'a> {
-    pub(super) author: &'a Author,
+pub(crate) struct Asker<'a> {
+    pub(crate) author: &'a Author,
     /// The address that it calls from, if it came by a connection.
-    pub(super) from: Option<IpAddr>,
-    pub(super) holder: Holder,
+    pub(crate) from: Option<IpAddr>,
+    pub(crate) holder: Holder,
 }
 
 impl fmt::Display for Asker<'_> {
@@ -81,7 +81,7 @@ impl Reason {
 }
 
 /// The load of a node.
-pub(super) struct Load {
+pub(crate) struct Load {
     node: NodeId,
     inflight: Arc<InflightBytes>,
     bytes: SharedBytes,
@@ -92,7 +92,7 @@ pub(super) struct Load {
 
 impl Load {
     /// No load yet on `node`, which carries out `max_calls` at once. Answers count among `inflight`.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: NodeId,
         max_calls: usize,
         limits: &[RateLimit],
@@ -110,7 +110,7 @@ impl Load {
     }
 
     /// The bytes that answers to `caller` count among.
-    pub(super) fn bytes_of(&self, caller: Holder) -> &Arc<InflightBytes> {
+    pub(crate) fn bytes_of(&self, caller: Holder) -> &Arc<InflightBytes> {
         self.bytes.of(caller)
     }
 
@@ -119,7 +119,7 @@ impl Load {
     /// # Errors
     /// [`Error::Overloaded`] when there is none, and [`Error::Throttled`] when its caller has too many or
     /// calls too often.
-    pub(super) fn enter(&self, calls: CallKind, asker: Asker<'_>) -> Result<Place<'_>, Error> {
+    pub(crate) fn enter(&self, calls: CallKind, asker: Asker<'_>) -> Result<Place<'_>, Error> {
         let place = self.places.take(calls, asker.holder).map_err(|reason| match reason {
             NoPlace::Taken => {
                 self.count(calls, Reason::Places);
@@ -147,12 +147,12 @@ impl Load {
     }
 
     /// The place of a call that goes on with what another one has begun, and must not break off.
-    pub(super) fn go_on(&self, calls: CallKind) -> Place<'_> {
+    pub(crate) fn go_on(&self, calls: CallKind) -> Place<'_> {
         self.places.take_anyhow(calls).0
     }
 
     /// The refusal of a write that would wait as long as `expected`, by a caller who has no more `patience`.
-    pub(super) fn too_late(&self, expected: Duration, patience: Duration) -> Error {
+    pub(crate) fn too_late(&self, expected: Duration, patience: Duration) -> Error {
         self.count(CallKind::Writes, Reason::Time);
         let reason = format!(
             "node {} answers a write in {:.1} s now, and its caller waits for {:.1} s",
@@ -171,7 +171,7 @@ impl Load {
     }
 
     /// Adds the bytes in flight, the calls in progress, and those that were refused.
-    pub(super) fn figures(&self, out: &mut Figures) {
+    pub(crate) fn figures(&self, out: &mut Figures) {
         let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
         out.gauge("inflight_bytes", inflight, self.inflight.held());
         let taken = CallKind::ALL.map(|calls| {

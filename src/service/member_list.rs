@@ -44,7 +44,7 @@ impl ClusterMember {
 
 impl Members {
     /// All members in the order of their ids, as far as this node has heard of them.
-    pub(super) fn known_members(&self) -> Vec<ClusterMember> {
+    pub(crate) fn known_members(&self) -> Vec<ClusterMember> {
         let membership = self.consensus.view().membership;
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
         let mut cards = self.member_cards();
@@ -64,7 +64,7 @@ impl Members {
     }
 
     /// The members that are to come.
-    pub(super) fn awaited_members(&self) -> Vec<ClusterMember> {
+    pub(crate) fn awaited_members(&self) -> Vec<ClusterMember> {
         let membership = self.consensus.view().membership;
         let is_there = |id, addr: &str| {
             membership.get_node(&id).is_some() || membership.nodes().any(|(_, member)| member.addr == addr)
@@ -101,7 +101,7 @@ impl Members {
 
     /// Asks members for their status, if it is time to: in the background, unless
     /// one was never heard of.
-    pub(super) async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
+    pub(crate) async fn hear_of(self: &Arc<Self>, membership: &StoredMembership) {
         let addrs = &self.client_addrs;
         let own = &self.node.addrs;
         addrs.remember(self.node.id(), &own.advertise, &own.http.to_string(), own.advertised_grpc());

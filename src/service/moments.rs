@@ -78,14 +78,14 @@ impl Moments {
 
     /// The last revision that had been reached by a Unix time in milliseconds; `None` if the notes do not
     /// reach back so far. Of a time that the clock has shown more than once, the last one counts.
-    pub(super) fn revision_at(&self, time_ms: u64) -> Option<i64> {
+    pub(crate) fn revision_at(&self, time_ms: u64) -> Option<i64> {
         let notes = self.shared.notes.lock();
         notes.taken.iter().rev().find(|note| note.time_ms <= time_ms).map(|note| note.revision)
     }
 
     /// The first Unix time in milliseconds at which `revision` is known to have been there; `None` for one
     /// from before the first note, or that is not noted yet.
-    pub(super) fn time_of(&self, revision: i64) -> Option<u64> {
+    pub(crate) fn time_of(&self, revision: i64) -> Option<u64> {
         let notes = self.shared.notes.lock();
         notes.taken.front().filter(|first| first.revision <= revision)?;
         let at = notes.taken.partition_point(|note| note.revision < revision);
@@ -211,7 +211,7 @@ pub(super) async fn run(moments: Moments, state: impl Fn() -> Option<(Option<Clu
 
 /// Unix time in milliseconds, by a clock that may jump.
 #[expect(clippy::disallowed_methods, reason = "it is told to people, and no command depends on it")]
-pub(super) fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

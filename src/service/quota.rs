@@ -67,7 +67,7 @@ impl Upkeep {
     /// Refuses a put that would be refused for a quota once it is applied, before it takes room in
     /// everybody's log: who has used up a quota often goes on trying. A write that more than its key decides
     /// is left to the log.
-    pub(super) async fn refuse_beyond_quota(
+    pub(crate) async fn refuse_beyond_quota(
         &self,
         command: &Command,
         deadline: Deadline,
@@ -92,7 +92,7 @@ impl Upkeep {
     }
 
     /// Adds the first quotas to the figures.
-    pub(super) fn quota_figures(&self, out: &mut Figures) {
+    pub(crate) fn quota_figures(&self, out: &mut Figures) {
         let quotas = self.node.store.store().quotas();
         // Two prefixes never look alike, whatever their bytes are.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];

@@ -104,7 +104,7 @@ impl ReadIndex {
     }
 
     /// The same, answered only if this node leads; what peers ask for.
-    pub(super) async fn get_as_leader(&self) -> Answer {
+    pub(crate) async fn get_as_leader(&self) -> Answer {
         self.join(Which::Led).await
     }
 

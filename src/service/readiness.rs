@@ -97,7 +97,7 @@ impl Readiness {
 
     /// The leader, unless it is known to lead no longer or to have lost this node. One that was
     /// elected or heard of for the first time since the latest look has just been confirmed.
-    pub(super) fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         // One after the other: whoever held both could wait for himself by way of a writer.
         let (vote, has_leader) = {
             let look = self.looks.borrow();

@@ -91,7 +91,7 @@ impl Renewals {
     /// Renews the leases `ids` together with others; answers for each in its order.
     ///
     /// Waits for places, so that a client with many leases is only slower when there are too few.
-    pub(super) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
         let mut answers = Vec::with_capacity(ids.len());
         for ids in ids.chunks(MAX_BATCH) {
             let Ok(places) = self.jobs.reserve_many(ids.len()).await else { break };
@@ -110,7 +110,7 @@ impl Renewals {
     }
 
     /// Renews the lease `id` together with others.
-    pub(super) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
+    pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
         let (answer, renewed) = oneshot::channel();
         self.jobs.try_send(Job { id, answer }).map_err(|error| match error {
             TrySendError::Full(_) => Error::Overloaded { node: self.node },

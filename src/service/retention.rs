@@ -26,7 +26,7 @@ const KEEP_SHARE: u64 = 32;
 
 /// How much there may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Retention {
+pub(crate) struct Retention {
     /// Applied entries after which the next snapshot is built.
     pub(super) snapshot_entries: u64,
     /// Bytes of the log after which it is built.

@@ -131,7 +131,7 @@ impl Upkeep {
     ///
     /// # Errors
     /// [`Error::Conflict`] when there is nothing to put into one.
-    pub(super) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
+    pub(crate) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node.id();
         let internal = |reason: String| Error::Internal { node, reason };
         let Some(applied) = self.node.store.applied_log_id() else {

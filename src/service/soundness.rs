@@ -27,13 +27,13 @@ pub(crate) struct Soundness {
     /// When the others were asked last whether they suffice without the node.
     asked: Mutex<Option<Instant>>,
     /// When the data folder was rebuilt last, in milliseconds of Unix time.
-    pub(super) rebuilt_ms: Option<u64>,
+    pub(crate) rebuilt_ms: Option<u64>,
     /// True once the next start is to rebuild it.
-    pub(super) rebuilds: watch::Sender<bool>,
+    pub(crate) rebuilds: watch::Sender<bool>,
     /// Comparisons with other members.
-    pub(super) comparisons: AtomicU64,
+    pub(crate) comparisons: AtomicU64,
     /// Bytes that were read for their checksums alone.
-    pub(super) scrubbed_bytes: AtomicU64,
+    pub(crate) scrubbed_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -70,27 +70,27 @@ impl Soundness {
     }
 
     /// True if the data is damaged, so that nobody may count on it.
-    pub(super) fn is_damaged(&self) -> bool {
+    pub(crate) fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Acquire)
     }
 
     /// True if the node answers for none of its data, as others serve in its place.
-    pub(super) fn has_withdrawn(&self) -> bool {
+    pub(crate) fn has_withdrawn(&self) -> bool {
         self.is_damaged() && !self.is_last.load(Ordering::Acquire)
     }
 
     /// Takes note of whether the data of all other voters is damaged too. Answers whether it was before.
-    pub(super) fn note_last(&self, is_last: bool) -> bool {
+    pub(crate) fn note_last(&self, is_last: bool) -> bool {
         self.is_last.swap(is_last, Ordering::AcqRel)
     }
 
     /// How the damage shows, if there is any.
-    pub(super) fn damage(&self) -> Option<String> {
+    pub(crate) fn damage(&self) -> Option<String> {
         self.found.lock().damage.clone()
     }
 
     /// Takes note that the data is damaged, for as long as the node runs. Answers whether that is news.
-    pub(super) fn note_damage(&self, damage: &str) -> bool {
+    pub(crate) fn note_damage(&self, damage: &str) -> bool {
         let mut found = self.found.lock();
         let is_news = found.damage.is_none();
         found.damage.get_or_insert_with(|| damage.to_owned());
@@ -99,7 +99,7 @@ impl Soundness {
     }
 
     /// True if it is a `pause` since the others were asked whether they suffice; they are asked now then.
-    pub(super) fn asks_again(&self, pause: Duration) -> bool {
+    pub(crate) fn asks_again(&self, pause: Duration) -> bool {
         let mut asked = self.asked.lock();
         if asked.is_some_and(|asked| asked.elapsed() < pause) {
             return false;
@@ -109,7 +109,7 @@ impl Soundness {
     }
 
     /// Takes note of why the data can't be rebuilt. Answers whether that is news.
-    pub(super) fn note_obstacle(&self, obstacle: &str) -> bool {
+    pub(crate) fn note_obstacle(&self, obstacle: &str) -> bool {
         let mut found = self.found.lock();
         let is_news = found.obstacle.as_deref() != Some(obstacle);
         found.obstacle = Some(obstacle.to_owned());
@@ -118,7 +118,7 @@ impl Soundness {
 
     /// Takes note of how the data of members differs, or that it does not; `is_undecided` if no majority says
     /// which is right. Answers whether that is news.
-    pub(super) fn note_difference(&self, difference: Option<String>, is_undecided: bool) -> bool {
+    pub(crate) fn note_difference(&self, difference: Option<String>, is_undecided: bool) -> bool {
         self.is_undecided.store(is_undecided, Ordering::Release);
         let mut found = self.found.lock();
         let is_news = found.difference != difference;
@@ -127,17 +127,17 @@ impl Soundness {
     }
 
     /// True while copies differ and no majority says which is right, so that none may go.
-    pub(super) fn is_undecided(&self) -> bool {
+    pub(crate) fn is_undecided(&self) -> bool {
         self.is_undecided.load(Ordering::Acquire)
     }
 
     /// How the data of members differs, as far as this node knows.
-    pub(super) fn difference(&self) -> Option<String> {
+    pub(crate) fn difference(&self) -> Option<String> {
         self.found.lock().difference.clone()
     }
 
     /// Why the node serves nobody, if that is so, and what comes next.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(crate) fn trouble(&self) -> Option<String> {
         if !self.has_withdrawn() {
             return None;
         }

@@ -185,7 +185,7 @@ impl Upkeep {
     /// Refuses what would be refused once it is applied, before it takes room in
     /// everybody's log. Deletions too when hardly anything is left of this node's reserve:
     /// what they remove is kept until it is compacted.
-    pub(super) async fn refuse_without_room(
+    pub(crate) async fn refuse_without_room(
         &self,
         command: &Command,
         deadline: Deadline,

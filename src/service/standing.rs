@@ -4,7 +4,7 @@ use crate::NodeId;
 
 /// The finding of a look.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     /// A linearizable read is answered here.
     Ready,
     /// There is a leader, and this node has still to apply what is committed.
@@ -32,7 +32,7 @@ impl Standing {
     }
 
     /// Why the node is not ready; `None` if it is.
-    pub(super) fn trouble(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn trouble(&self, node: NodeId) -> Option<String> {
         Some(match self {
             Self::Ready => return None,
             Self::Behind { applied, committed } => {

@@ -18,7 +18,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Members {
     /// Passes leadership to `to`, or to whom it suits best.
-    pub(super) async fn transfer_here(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
+    pub(crate) async fn transfer_here(&self, to: Option<NodeId>) -> Result<NodeId, Error> {
         let mine = self.node.id();
         let membership = self.consensus.view().membership;
         let others: BTreeSet<_> = membership.voter_ids().filter(|id| *id != mine).collect();

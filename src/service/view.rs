@@ -16,15 +16,15 @@ use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
 /// The cluster as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct View {
-    pub(super) state: ServerState,
-    pub(super) vote: Vote,
-    pub(super) leader: Option<NodeId>,
-    pub(super) membership: Arc<StoredMembership>,
+    pub(crate) state: ServerState,
+    pub(crate) vote: Vote,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) membership: Arc<StoredMembership>,
 }
 
 impl View {
     /// The leader's id and peer address, when both are known.
-    pub(super) fn leader_addr(&self) -> Option<(NodeId, String)> {
+    pub(crate) fn leader_addr(&self) -> Option<(NodeId, String)> {
         let leader = self.leader?;
         let node = self.membership.get_node(&leader)?;
         Some((leader, node.addr.clone()))
@@ -81,7 +81,7 @@ pub(super) fn why_no_leader(view: &View, node: NodeId) -> String {
     }
 }
 
-pub(super) fn leader_of(forward: ForwardToLeader<TypeConfig>) -> Option<(NodeId, String)> {
+pub(crate) fn leader_of(forward: ForwardToLeader<TypeConfig>) -> Option<(NodeId, String)> {
     let addr = forward.leader_node.map(|node| node.addr);
     forward.leader_id.zip(addr)
 }
