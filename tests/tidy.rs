@@ -111,7 +111,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 const READ_IN_TURN: [&str; 1] = ["src/service"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 42] = [
+const STRAY_IMPLS: [&str; 34] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -128,7 +128,6 @@ const STRAY_IMPLS: [&str; 42] = [
     "src/mvcc/versions.rs",
     "src/mvcc/view.rs",
     "src/service/admission.rs",
-    "src/service/alarm.rs",
     "src/service/application.rs",
     "src/service/backup.rs",
     "src/service/backup_status.rs",
@@ -138,21 +137,14 @@ const STRAY_IMPLS: [&str; 42] = [
     "src/service/etcd_export.rs",
     "src/service/feature_level.rs",
     "src/service/founding.rs",
-    "src/service/history.rs",
     "src/service/introduction.rs",
     "src/service/joining.rs",
-    "src/service/kv.rs",
-    "src/service/lease.rs",
-    "src/service/management.rs",
     "src/service/member_list.rs",
     "src/service/promotion.rs",
     "src/service/quota.rs",
     "src/service/snapshots.rs",
     "src/service/space.rs",
     "src/service/succession.rs",
-    "src/service/txn.rs",
-    "src/service/users.rs",
-    "src/service/watches.rs",
     "src/watch/catch_up.rs",
 ];
 

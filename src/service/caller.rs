@@ -6,7 +6,16 @@
 //! what is refused takes no place in the log, and again where it is applied, by the rules of that
 //! moment.
 
+pub mod alarms;
+pub mod history;
+pub mod leases;
+pub mod reads;
+pub mod txn;
+pub mod users;
+pub mod watches;
+
 mod backups;
+mod cluster;
 mod quotas;
 mod writes;
 

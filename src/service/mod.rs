@@ -11,7 +11,6 @@
 //! request's time limit, on whichever node leads by then. One whose fate is
 //! unknown never is: the caller is told so, since trying again could do it twice.
 
-pub mod alarm;
 pub mod backup;
 pub mod backup_status;
 mod backups;
@@ -20,27 +19,23 @@ pub mod cluster;
 pub mod consensus;
 mod consistency;
 pub mod etcd_export;
-pub mod handle;
-pub mod history;
 pub mod introduction;
-pub mod kv;
 mod leadership;
-pub mod lease;
 mod leases;
 pub(crate) mod local;
 mod login;
 pub mod member_list;
 pub mod members;
+pub mod metrics;
+mod prefix_load;
+pub mod probes;
 pub mod read_index;
-pub mod report;
 pub(crate) mod scans;
 mod snapshots;
+mod stats;
 pub mod status;
 mod succession;
-pub mod txn;
 mod upkeep;
-pub mod users;
-pub mod watches;
 pub mod writes;
 
 mod admission;
@@ -54,12 +49,10 @@ mod check;
 mod chronicle;
 mod client_addrs;
 mod compactor;
-mod counters;
 mod credentials;
 mod feature_level;
 mod forwarder;
 mod founding;
-mod heat;
 pub mod integrity;
 mod joining;
 mod joint;
@@ -67,7 +60,6 @@ mod lease_clock;
 mod lessor;
 mod load;
 mod logins;
-mod management;
 mod moments;
 mod passwords;
 mod peers;
@@ -91,12 +83,12 @@ use std::sync::Arc;
 
 use self::backups::Backups;
 use self::consensus::Consensus;
-use self::counters::Stats;
 use self::leases::Leases;
 use self::load::Load;
 use self::local::LocalNode;
 use self::logins::Logins;
 use self::members::Members;
+use self::stats::Stats;
 use self::upkeep::Upkeep;
 use crate::inflight::InflightBytes;
 pub use crate::openraft_network::traffic::PeerFigures;
@@ -105,28 +97,28 @@ use crate::watch::{WatchHub, WatchOptions};
 pub use application::{Application, NotTakenIn};
 pub use backup::{BACKUP_HELD_BYTES, Backup};
 pub use backup_status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
+pub use caller::history::{KeyHistory, NotedMoment};
+pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
+pub use caller::watches::{NotWatched, Watches};
 pub use caller::{BackupPlace, Caller};
 pub use consistency::Consistency;
 pub use credentials::Credentials;
 pub use etcd_export::{EtcdExport, EtcdSnapshot};
 pub use founding::Gathering;
-pub use heat::{LoadByPrefix, PrefixLoad};
-pub use history::{KeyHistory, NotedMoment};
 pub use integrity::{Call, Waiting, start_again_over};
-pub use lease::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
 pub use member_list::ClusterMember;
 pub use members::status::{RaisedAlarm, Status};
+pub use metrics::{Sight, Vitals};
+pub use prefix_load::{LoadByPrefix, PrefixLoad};
 pub use readiness::Contact;
 pub use renewals::LeaseRenewed;
-pub use report::{Sight, Vitals};
 pub use signed_tokens::SignedTokens;
 pub use snapshots::SnapshotInfo;
 pub use status::{ClusterStatus, Identity, MemberStatus, StateHash};
-pub use watches::{NotWatched, Watches};
 
 /// The node's service: the parts that do the work, and what it takes to let callers in.
 pub struct Service {
-    node: Arc<LocalNode>,
+    pub(crate) node: Arc<LocalNode>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) members: Arc<Members>,
     leases: Arc<Leases>,

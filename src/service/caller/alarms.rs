@@ -5,11 +5,11 @@
 //! long as the node that answers it knows of an alarm that says the data may be
 //! damaged.
 
-use super::caller::Caller;
-use super::consistency::Consistency;
+use super::Caller;
 use crate::access::Request;
 use crate::command::{Alarm, AlarmKind, Command, OutcomeResult, Write};
 use crate::error::Error;
+use crate::service::consistency::Consistency;
 
 /// About how many alarms can be raised: members are any numbers, and all alarms
 /// are rewritten with each.

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use tokio::sync::watch;
 
-use super::caller::Caller;
+use super::Caller;
 use crate::access::{AccessRefusal, Author};
 use crate::config::CallKind;
 use crate::error::Error;

@@ -4,11 +4,11 @@
 //! revision, by its own clock. A node that was down or cut off for a while notes late, so whoever needs
 //! the revision of a time asks all members, and takes the latest.
 
-use super::caller::Caller;
-use super::consistency::Consistency;
+use super::Caller;
 use crate::access::Request;
 use crate::error::Error;
 use crate::mvcc::{Versions, VersionsQuery};
+use crate::service::consistency::Consistency;
 
 /// Versions of a key, and when they were made.
 #[derive(Debug, Clone, PartialEq, Eq)]

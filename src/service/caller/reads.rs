@@ -1,10 +1,10 @@
 //! Reads: confirm first if the caller wants the latest, then read the local state.
 
-use super::caller::Caller;
-use super::consistency::Consistency;
+use super::Caller;
 use crate::access::Request;
 use crate::error::Error;
 use crate::mvcc::{Lookup, Meter, Page, RangeQuery, Readable, Store};
+use crate::service::consistency::Consistency;
 
 impl Caller {
     /// Reads one key, now or at the revision `at`.

@@ -4,20 +4,20 @@
 
 use std::collections::BTreeSet;
 
-use super::caller::Caller;
-use super::consistency::Consistency;
-use super::heat::LoadByPrefix;
-use super::introduction::Introduction;
-use super::load::Place;
-use super::member_list::ClusterMember;
-use super::members::status::Status;
-use super::snapshots::SnapshotInfo;
-use super::status::{ClusterStatus, StateHash};
+use super::Caller;
 use crate::NodeId;
 use crate::access::Request;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+use crate::service::consistency::Consistency;
+use crate::service::introduction::Introduction;
+use crate::service::load::Place;
+use crate::service::member_list::ClusterMember;
+use crate::service::members::status::Status;
+use crate::service::prefix_load::LoadByPrefix;
+use crate::service::snapshots::SnapshotInfo;
+use crate::service::status::{ClusterStatus, StateHash};
 
 /// The most members that may be awaited: the leader calls each of them.
 const MAX_AWAITED: usize = 100;

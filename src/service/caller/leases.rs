@@ -8,14 +8,14 @@ use std::time::{Duration, Instant as StdInstant};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::caller::Caller;
-use super::consistency::Consistency;
-use super::renewals::LeaseRenewed;
+use super::Caller;
 use crate::access::Request;
 use crate::command::{Command, OutcomeResult, Write};
 use crate::error::Error;
 use crate::inflight::AnswerBytes;
 use crate::mvcc::{Meter, ReadError, Room, Store};
+use crate::service::consistency::Consistency;
+use crate::service::renewals::LeaseRenewed;
 use crate::store::MAX_ANSWER_BYTES;
 
 /// Longest time to live that can be asked for, in seconds.

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::caller::Caller;
-use super::consistency::Consistency;
+use super::Caller;
 use crate::access::{AccessChange, Request, Right, Rules};
 use crate::command::{Command, Write};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+use crate::service::consistency::Consistency;
 
 impl Caller {
     /// The rules, which have every change that was acknowledged before the call.

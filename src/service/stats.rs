@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::heat::Heat;
+use super::prefix_load::Heat;
 use crate::error::Error;
 use crate::metrics::{Counter, Figures, Histogram};
 
