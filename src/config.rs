@@ -29,7 +29,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
-use crate::origins::ANY;
+use crate::edge::origins::ANY;
 pub use archive::ArchiveConfig;
 pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
 pub use etcd::{Entrance, EtcdNode, Founder, Place, Plan};

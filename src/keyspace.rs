@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{DecodeError, Reader, put_bytes};
 use crate::command::json_bytes;
-use crate::inflight::AnswerBytes;
+use crate::edge::inflight::AnswerBytes;
 
 mod set;
 

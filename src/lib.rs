@@ -10,14 +10,13 @@ pub mod codec;
 pub mod command;
 pub mod config;
 mod deadline;
-pub mod descriptors;
+pub mod edge;
 pub mod engine;
 pub mod error;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_api;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_options;
-pub mod inflight;
 pub mod keyspace;
 pub mod metrics;
 pub mod mutants;
@@ -29,7 +28,6 @@ pub mod node;
 #[cfg(not(feature = "simulation"))]
 pub mod offline;
 pub mod openraft_network;
-pub mod origins;
 mod raft_types;
 pub mod replica;
 pub mod service;
@@ -42,7 +40,6 @@ pub mod store;
 pub mod supervisor;
 mod tasks;
 pub mod telemetry;
-pub mod visits;
 pub mod watch;
 
 #[cfg(not(feature = "simulation"))]

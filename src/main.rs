@@ -137,7 +137,7 @@ fn serve(args: ServeArgs) -> ExitCode {
 /// Runs a node until it ends.
 fn run(config: &Config) -> ExitCode {
     kvorum::mutants::announce();
-    kvorum::descriptors::raise_limit();
+    kvorum::edge::descriptors::raise_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(FAILED, &error),

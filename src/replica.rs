@@ -13,9 +13,10 @@ use openraft::{Config as RaftConfig, SnapshotPolicy};
 
 use crate::Raft;
 use crate::config::{Config, PeerEncoding};
+use crate::edge::inflight::InflightBytes;
+use crate::edge::visits::{VisitOptions, Visits};
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
-use crate::inflight::InflightBytes;
 use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
@@ -34,7 +35,6 @@ use crate::store::refounding::adopt_state;
 use crate::store::roster::Roster;
 use crate::store::{FatalHook, LogOptions, RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
-use crate::visits::{VisitOptions, Visits};
 
 /// Parts of a disk that buffers and log take at most. On a small disk they would otherwise leave no
 /// room for the data.

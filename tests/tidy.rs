@@ -10,27 +10,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Vocabulary: imported by all, importing only each other.
-const VOCABULARY: [&str; 20] = [
+const VOCABULARY: [&str; 17] = [
     "access",
     "codec",
     "command",
     "config",
     "deadline",
-    "descriptors",
+    "edge",
     "error",
     "etcd_options",
-    "inflight",
     "keyspace",
     "metrics",
     "mutants",
-    "origins",
     "raft_types",
     "simulation",
     "sockets",
     "supervisor",
     "tasks",
     "telemetry",
-    "visits",
 ];
 
 /// Wiring: imports whatever it wires together, imported by none.

@@ -10,7 +10,7 @@ use super::json_bytes;
 use super::txn::{MAX_TXN_DEPTH, put_list, read_list};
 use crate::access::AccessRefusal;
 use crate::codec::{DecodeError, Reader, put_bytes, put_option};
-use crate::inflight::{AnswerBytes, InflightBytes};
+use crate::edge::inflight::{AnswerBytes, InflightBytes};
 use crate::keyspace::{KeyValue, RangeResult, Record};
 
 const OUTCOME_VERSION: u8 = 1;

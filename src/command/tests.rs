@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::access::AccessRefusal;
-use crate::inflight::InflightBytes;
+use crate::edge::inflight::InflightBytes;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
 
 fn bytes() -> impl Strategy<Value = Bytes> {

@@ -5,7 +5,7 @@ use rocksdb::{
     LruCacheOptions, Options,
 };
 
-use crate::descriptors::Shares;
+use crate::edge::descriptors::Shares;
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

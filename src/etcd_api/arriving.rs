@@ -21,7 +21,7 @@ use tonic::codegen::StdError;
 
 use super::MAX_STREAMED_BYTES;
 use super::refusals::too_many;
-use crate::inflight::{Held, InflightBytes};
+use crate::edge::inflight::{Held, InflightBytes};
 
 /// Of the bytes of a call, so many are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::inflight::take;
+use crate::edge::inflight::take;
 
 /// The most that a connection may do at once. Each stream may have sent one small frame that was
 /// not read yet, for which the server's window for a connection has room.

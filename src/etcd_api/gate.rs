@@ -33,8 +33,8 @@ use super::leaving::{Leaving, Remade, trailers};
 use super::places::{Place, Places, Waiting};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
-use crate::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
-use crate::visits::{Front, Visit, Visits};
+use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
+use crate::edge::visits::{Front, Visit, Visits};
 
 /// The simple calls that others live by: they end leases and turns, give room back, or mend the cluster. A
 /// few of them find a place when all are taken.

@@ -25,8 +25,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use super::ETCD_LEVEL;
 use super::traffic::Traffic;
 use crate::command::{Alarm, AlarmKind};
+use crate::edge::visits::Visits;
 use crate::metrics::{Figures, Form};
-use crate::visits::Visits;
 
 /// A node that is probed.
 #[tonic::async_trait]

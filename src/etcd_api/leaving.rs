@@ -19,7 +19,7 @@ use tonic::Status;
 use super::arriving::CallBytes;
 use super::connection::Connection;
 use super::refusals::too_many;
-use crate::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
+use crate::edge::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
 
 /// Bytes that leave at a time, so that the others are still counted.
 const SLICE: usize = 64 << 10;
@@ -287,7 +287,7 @@ mod tests {
 
     use super::super::tests::{framed, parts};
     use super::*;
-    use crate::inflight::InflightBytes;
+    use crate::edge::inflight::InflightBytes;
 
     #[tokio::test]
     async fn a_long_answer_leaves_in_slices_and_counts_until_the_last_is_taken() {

@@ -62,8 +62,8 @@ use leaving::Leaving;
 pub use server::{GrpcServer, ServerOptions};
 pub use traffic::{CallCount, Traffic};
 
-use crate::inflight::{InflightBytes, SharedBytes};
-use crate::origins::{Origin, Origins};
+use crate::edge::inflight::{InflightBytes, SharedBytes};
+use crate::edge::origins::{Origin, Origins};
 
 /// The version of etcd whose interface is served, as `/version` and `Status` tell it.
 pub const ETCD_LEVEL: &str = crate::etcd_options::LEVEL;

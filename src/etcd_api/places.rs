@@ -12,8 +12,8 @@ use tonic::Status;
 
 use super::connection::{Connection, Lasting};
 use super::refusals::{stopped, too_many};
-use crate::inflight::{SPARE_REQUESTS, take};
-use crate::visits::Visit;
+use crate::edge::inflight::{SPARE_REQUESTS, take};
+use crate::edge::visits::Visit;
 
 /// The places, and how many are taken.
 #[derive(Debug)]

@@ -30,7 +30,7 @@ use super::door::{Arrival, Door, Line, OpenDoor};
 use super::leaving::STALL;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
-use crate::descriptors::{Connections, Party, Shares};
+use crate::edge::descriptors::{Connections, Party, Shares};
 use crate::sockets::{self, Client};
 
 /// The bytes that open every HTTP/2 connection.

@@ -26,7 +26,7 @@ use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{Error, Message, Utf8Bytes, WebSocket};
 
 use super::{EtcdApi, MAX_STREAMED_BYTES};
-use crate::origins::Origins;
+use crate::edge::origins::Origins;
 
 /// Requests that may wait to be taken.
 const REQUESTS_AHEAD: usize = 1;

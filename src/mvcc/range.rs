@@ -12,8 +12,8 @@ use super::value::{Entries, read_value};
 use super::view::{Bounds, View, check_readable, corrupt_record};
 use super::{KeyValue, Meter, ReadError, Record, Store};
 use crate::command::{Compare, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
+use crate::edge::inflight::{AnswerBytes, Held, InflightBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::error::StorageError;
-use crate::inflight::{AnswerBytes, Held, InflightBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult, Sort, SortBy};
 
 /// An item that a walk meets: a key and its record, the value beside it.

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::inflight::{Held, Holder, InflightBytes, SPARE_REQUESTS, SharedBytes, take};
+use crate::edge::inflight::{Held, Holder, InflightBytes, SPARE_REQUESTS, SharedBytes, take};
 
 /// Counts what is in flight.
 #[derive(Debug)]

@@ -28,10 +28,10 @@ use super::query::{self, Query};
 use super::traffic;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
+use crate::edge::origins::ReadsOnly;
+use crate::edge::visits::Visit;
 use crate::error::Error;
-use crate::origins::ReadsOnly;
 use crate::service::{Caller, Contact, Credentials, Service};
-use crate::visits::Visit;
 
 /// A body is given its time again for each further piece of this size.
 const BODY_PROGRESS_BYTES: usize = 64 << 10;

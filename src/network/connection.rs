@@ -24,7 +24,7 @@ use rustix::net::Shutdown;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::descriptors::{Connections, Party, Place};
+use crate::edge::descriptors::{Connections, Party, Place};
 use crate::sockets::{self, Client};
 
 /// How often a worker looks at its connections.

@@ -18,9 +18,9 @@ use super::connection::Connection;
 use super::error::Failure;
 use super::raft;
 use crate::config::ConsoleMode;
-use crate::descriptors::Party;
+use crate::edge::descriptors::Party;
+use crate::edge::origins::{Allowed, CONSOLE, Header, Origin, Origins, ReadsOnly, refuse_pages};
 use crate::error::Error;
-use crate::origins::{Allowed, CONSOLE, Header, Origin, Origins, ReadsOnly, refuse_pages};
 
 /// The header by which the console says that a request is its own.
 const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE.0);

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::access::AccessRefusal;
+use crate::edge::origins::Refusal;
 use crate::error::{Error, whole_seconds};
-use crate::origins::Refusal;
 
 /// The store's revision that an answer reflects.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-kvorum-revision");

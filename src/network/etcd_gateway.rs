@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::connection::Connection;
 use super::{paced, pieces};
-use crate::origins::ReadsOnly;
+use crate::edge::origins::ReadsOnly;
 
 /// The paths under which the calls are mounted: their own, and those of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];

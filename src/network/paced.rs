@@ -27,7 +27,7 @@ use super::call::Call;
 use super::connection::Connection;
 use super::error::Failure;
 use super::offload::offload;
-use crate::inflight::UNCOUNTED_ANSWER_BYTES;
+use crate::edge::inflight::UNCOUNTED_ANSWER_BYTES;
 
 /// Bytes that are handed to Actix at a time.
 const SLICE: usize = 64 << 10;

@@ -32,9 +32,9 @@ use super::routes::Table;
 use super::traffic::HttpTraffic;
 use super::{expectation, paced};
 use crate::config::ConsoleMode;
-use crate::descriptors::{Connections, Party};
-use crate::inflight::InflightBytes;
-use crate::origins::Origins;
+use crate::edge::descriptors::{Connections, Party};
+use crate::edge::inflight::InflightBytes;
+use crate::edge::origins::Origins;
 use crate::service::Service;
 
 /// How long an idle connection is kept. Longer than the minute that proxies and

@@ -16,8 +16,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Join, Map, Ready, join, ready};
 use parking_lot::Mutex;
 
+use crate::edge::visits::{Front, Visit, Visits};
 use crate::metrics::{Figures, Histogram, Labels};
-use crate::visits::{Front, Visit, Visits};
 
 /// The status of a request whose client went away before there was an answer, as proxies
 /// write it.

@@ -25,11 +25,11 @@ use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, Item, text_or_base64};
 use super::paced;
 use super::query::Query;
+use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::mvcc::ChangeKind;
 use crate::service::{Consistency, Contact, NotWatched, Watches};
-use crate::visits::Visit;
 use crate::watch::{CancelReason, WatchEvent, WatchMessage, WatchRefusal, WatchRequest};
 
 /// After what silence a comment is sent, which keeps proxies from closing the connection.

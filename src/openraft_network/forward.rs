@@ -14,8 +14,8 @@ use super::wire::WIRE_VERSION;
 use crate::NodeId;
 use crate::codec::{DecodeError, Reader, put_bytes, put_option};
 use crate::command::{Outcome, OutcomeResult, Proposal};
+use crate::edge::inflight::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::error::Error;
-use crate::inflight::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
 
 /// `Content-Type` of forwarded writes and read-index requests.
 pub const FORWARD: &str = "application/vnd.kvorum.forward";

@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{Addrs, Replica, start_replica};
 use crate::config::Config;
-use crate::inflight::InflightBytes;
+use crate::edge::inflight::InflightBytes;
 use crate::openraft_network::Carrier;
 use crate::service::{Caller, Credentials};
 use crate::store::FatalHook;

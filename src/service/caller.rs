@@ -34,7 +34,6 @@ pub use self::backups::BackupPlace;
 use super::Service;
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
-use super::load::{Asker, Place};
 use super::local::url;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
@@ -42,11 +41,12 @@ use crate::access::{AccessRefusal, Author, Request, Rules};
 use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn};
 use crate::config::{CallKind, Limits};
 use crate::deadline::Deadline;
+use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
+use crate::edge::load::{Asker, Place};
+use crate::edge::visits::Visit;
 use crate::error::Error;
-use crate::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::keyspace::KeyRange;
 use crate::mvcc::Room;
-use crate::visits::Visit;
 
 /// Somebody who asks; clones ask for the same one.
 #[derive(Clone)]

@@ -27,8 +27,8 @@ use super::write_queue::{Answer, WriteQueue};
 use super::{forwarder, proposer, view};
 use crate::command::{Outcome, Proposal};
 use crate::deadline::Deadline;
+use crate::edge::inflight::InflightBytes;
 use crate::error::Error;
-use crate::inflight::InflightBytes;
 use crate::openraft_network::forward::ForwardError;
 
 /// The first pause before asking again when nothing new is known of the leader.

@@ -13,7 +13,7 @@ use super::view::View;
 use super::write_queue::{Answer, Bounds, Waiting, WriteQueue};
 use crate::NodeId;
 use crate::command::Proposal;
-use crate::inflight::InflightBytes;
+use crate::edge::inflight::InflightBytes;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::{CallError, Purpose};

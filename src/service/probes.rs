@@ -15,13 +15,13 @@ use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
 use crate::deadline::Deadline;
+use crate::edge::visits::Visits;
 use crate::error::Error;
 use crate::metrics::Figures;
 use crate::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
 };
 use crate::openraft_network::inbound::Sender;
-use crate::visits::Visits;
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
-use super::load::{Line, Turn};
-use crate::inflight::Holder;
+use crate::edge::inflight::Holder;
+use crate::edge::load::{Line, Turn};
 use crate::mvcc::{Meter, ReadError};
 use crate::tasks::Handle;
 

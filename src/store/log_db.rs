@@ -25,7 +25,7 @@ use super::log_codec::{
 #[cfg(not(feature = "simulation"))]
 use super::log_synced::{SyncedNote, noted};
 use crate::codec::DecodeError;
-use crate::descriptors::Shares;
+use crate::edge::descriptors::Shares;
 use crate::engine::options_with_checksums;
 use crate::error::StorageError;
 use crate::mutants::Mutant;

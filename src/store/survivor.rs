@@ -24,8 +24,8 @@ use super::log_store::{FatalHook, LogOptions, RocksLogStore};
 use super::roster::Roster;
 use super::snapshot::{self, LOOK, SnapshotDir};
 use super::state_machine::StateMachineStore;
+use crate::edge::inflight::InflightBytes;
 use crate::error::StorageError;
-use crate::inflight::InflightBytes;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, Store};
 use crate::{Entry, LogId, Membership, NodeId, TypeConfig};
 

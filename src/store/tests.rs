@@ -37,8 +37,8 @@ use crate::command::{
     Alarm, AlarmKind, Command, Compare, Condition, DeleteOp, Idempotency, Op, Proposal, PutOp, Relation,
     Target, Txn, Write,
 };
+use crate::edge::inflight::InflightBytes;
 use crate::engine::{Db, EngineOptions, FamilySpec, Journal, Scan, Workload};
-use crate::inflight::InflightBytes;
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::mvcc::{Meter, Room, Store};
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership};

@@ -35,7 +35,7 @@ async fn figure(cluster: &TestCluster, id: u64, name: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_clients_use_up_no_file_that_a_write_needs() {
-    kvorum::descriptors::raise_limit();
+    kvorum::edge::descriptors::raise_limit();
     let small_files = |options: &mut kvorum::config::Options| {
         options.write_buffer_bytes = Some(ByteSize(1 << 20));
     };

@@ -14,9 +14,9 @@ use tonic::{Request, Response, Status};
 use super::Context;
 use super::status::allowed;
 use crate::access::{AccessChange, Grant, ROOT, Right};
+use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::visits::Visit;
 
 pub(super) struct AuthService {
     context: Arc<Context>,

@@ -2,10 +2,10 @@
 
 use super::figures;
 use crate::command::Alarm;
+use crate::edge::visits::Visits;
 use crate::etcd_api::Condition;
 use crate::metrics::Figures;
 use crate::service::Service;
-use crate::visits::Visits;
 
 #[tonic::async_trait]
 impl Condition for Service {

@@ -7,8 +7,8 @@ use tokio::runtime::Handle;
 use tonic::Request;
 use tonic::transport::server::TcpConnectInfo;
 
+use crate::edge::origins::ReadsOnly;
 use crate::etcd_api::gate::deadline;
-use crate::origins::ReadsOnly;
 use crate::service::{Caller, Credentials, Service};
 use crate::sockets::Client;
 

@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 use super::range_stream;
 use super::{Context, convert, counted, status};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
+use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
-use crate::inflight::AnswerBytes;
 use crate::keyspace::KeyRange;
 use crate::service::{Caller, Consistency};
 

@@ -40,7 +40,7 @@ use tonic::codegen::Service as _;
 use tonic::server::NamedService as _;
 
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
-use crate::inflight::AnswerBytes;
+use crate::edge::inflight::AnswerBytes;
 
 /// The answer `message`, which goes on counting the `bytes` that it was made of: the gate takes
 /// them over until it has left.

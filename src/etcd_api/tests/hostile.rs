@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::lifecycle::websocket;
 use super::*;
-use crate::descriptors::{Connections, Shares};
+use crate::edge::descriptors::{Connections, Shares};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 

@@ -12,7 +12,7 @@ use super::super::range::ITEM_BYTES;
 use super::super::{Extent, KeyValue, Meter, OLDEST_REVISION, ReadError, Record, Room, Store, TxnLimits};
 use super::fresh;
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Rejection, Relation, Target, Txn, TxnOutcome};
-use crate::inflight::InflightBytes;
+use crate::edge::inflight::InflightBytes;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult, RevisionBounds, Sort, SortBy};
 
 const PLENTY: usize = 1 << 20;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::wire::{Client, request};
 use super::{Fixture, Setup, eventually};
-use crate::descriptors::Shares;
+use crate::edge::descriptors::Shares;
 use crate::network::server::Patience;
 
 /// A server with few places, on which heads may take a tenth of a second.

@@ -3,7 +3,7 @@
 use super::{Fixture, Setup};
 use crate::access::{AccessChange, ROOT};
 use crate::config::ConsoleMode;
-use crate::origins::CONSOLE;
+use crate::edge::origins::CONSOLE;
 
 const BROWSER: (&str, &str) = ("Accept", "text/html,application/xhtml+xml,*/*;q=0.8");
 

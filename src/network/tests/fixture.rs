@@ -12,12 +12,12 @@ use super::wire::{Answer, Client};
 use crate::NodeId;
 use crate::command::{Command, Op, PutOp, Txn};
 use crate::config::{Config, ConsoleMode, Limits};
-use crate::descriptors::{Connections, Shares};
-use crate::inflight::InflightBytes;
+use crate::edge::descriptors::{Connections, Shares};
+use crate::edge::inflight::InflightBytes;
+use crate::edge::origins::Origins;
 use crate::metrics::Form;
 use crate::network::server::{Patience, start_with};
 use crate::network::{HttpOptions, HttpServer, bind, raft};
-use crate::origins::Origins;
 use crate::replica::testing::Node;
 use crate::service::{Consistency, Sight};
 

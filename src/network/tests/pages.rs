@@ -2,7 +2,7 @@
 
 use super::{Fixture, Setup};
 use crate::config::ConsoleMode;
-use crate::origins::{CONSOLE, Origins};
+use crate::edge::origins::{CONSOLE, Origins};
 
 const FORM: (&str, &str) = ("Content-Type", "text/plain");
 /// A page of the node, and one of another member.

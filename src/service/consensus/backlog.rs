@@ -1,14 +1,18 @@
 //! The backlog: writes that wait for their outcome on this node, and how long another one would wait.
 
+mod places;
+
+pub(super) mod pace;
+
 use std::time::Duration;
 
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
+use self::pace::Pace;
+use self::places::{NoPlace, WritePlaces};
 use crate::NodeId;
 use crate::error::Error;
-use crate::service::load::pace::Pace;
-use crate::service::write_places::{NoPlace, WritePlaces};
 
 /// The writes that wait.
 pub(crate) struct Backlog {

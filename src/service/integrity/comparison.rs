@@ -16,7 +16,7 @@ use super::Integrity;
 use super::judgement::{Verdict, common_revision, is_majority, judge};
 use crate::NodeId;
 use crate::deadline::Deadline;
-use crate::inflight::Holder;
+use crate::edge::inflight::Holder;
 use crate::openraft_network::forward::{Fingerprint, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{Origin, StateMachineStore};
+use crate::edge::inflight::InflightBytes;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
-use crate::inflight::InflightBytes;
 use crate::store::applied::Applied;
 use crate::store::data_dir::DataDir;
 use crate::store::generation;

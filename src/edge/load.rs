@@ -10,7 +10,6 @@
 //! 4. The configuration may say how often somebody calls ([`rates`]).
 
 mod line;
-pub(super) mod pace;
 mod places;
 mod rates;
 
@@ -26,11 +25,11 @@ pub(crate) use self::line::{Line, Turn};
 pub(crate) use self::places::Place;
 use self::places::{NoPlace, Places};
 use self::rates::{Rates, TooFast};
+use super::inflight::{Holder, InflightBytes, SharedBytes};
 use crate::NodeId;
 use crate::access::Author;
 use crate::config::{CallKind, RateLimit};
 use crate::error::Error;
-use crate::inflight::{Holder, InflightBytes, SharedBytes};
 use crate::metrics::Figures;
 
 /// When a place may be free again.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::inflight::Holder;
+use crate::edge::inflight::Holder;
 
 /// The places, and who waits for them.
-pub(in crate::service) struct Line {
+pub(crate) struct Line {
     state: Mutex<State>,
 }
 
@@ -24,7 +24,7 @@ struct State {
 }
 
 /// A place, given on when dropped.
-pub(in crate::service) struct Turn(Arc<Line>);
+pub(crate) struct Turn(Arc<Line>);
 
 impl Drop for Turn {
     fn drop(&mut self) {
@@ -64,12 +64,12 @@ impl State {
 
 impl Line {
     /// A line for so many places, which are all free.
-    pub(in crate::service) fn new(places: usize) -> Arc<Self> {
+    pub(crate) fn new(places: usize) -> Arc<Self> {
         Arc::new(Self { state: Mutex::new(State { free: places, callers: VecDeque::new() }) })
     }
 
     /// Takes a place if one is free.
-    pub(in crate::service) fn try_take(self: &Arc<Self>) -> Option<Turn> {
+    pub(crate) fn try_take(self: &Arc<Self>) -> Option<Turn> {
         let mut state = self.state.lock();
         state.free = state.free.checked_sub(1)?;
         Some(Turn(Arc::clone(self)))
@@ -79,7 +79,7 @@ impl Line {
     ///
     /// # Cancel safety
     /// A call that is dropped leaves the line.
-    pub(in crate::service) async fn take(self: &Arc<Self>, caller: Holder) -> Turn {
+    pub(crate) async fn take(self: &Arc<Self>, caller: Holder) -> Turn {
         let turn = {
             let mut state = self.state.lock();
             match state.free.checked_sub(1) {

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::edge::inflight::{InflightBytes, take};
 use crate::error::Error;
-use crate::inflight::{InflightBytes, take};
 
 /// Users from whose number on those who ask for nothing are forgotten.
 const MANY_USERS: usize = 1_024;

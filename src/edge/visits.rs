@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 
 use self::log::{AccessLog, Line, cut};
 use self::shares::{Place, Shares};
+use super::inflight::InflightBytes;
 use crate::access::{Author, Request};
 use crate::error::{Error, StorageError};
-use crate::inflight::InflightBytes;
 use crate::metrics::Figures;
 
 /// The outcome of a request whose client went away before there was one.

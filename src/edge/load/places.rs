@@ -1,14 +1,14 @@
 //! The places of calls that are carried out, or wait for that, by kind and by caller.
 //!
 //! Each kind has some places of its own, which no other can take, and all share the rest. Within a kind, a
-//! caller who holds many gets no more while few are left (`inflight/callers.rs`). So neither a kind nor a
+//! caller who holds many gets no more while few are left (`edge/inflight/callers.rs`). So neither a kind nor a
 //! caller takes all. Counting takes no lock and no memory for each caller: two callers in some thousand
 //! have the same counter, and count as one.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use crate::config::CallKind;
-use crate::inflight::{Holder, may_hold_more};
+use crate::edge::inflight::{Holder, may_hold_more};
 
 /// The fewest places. Shares of less would refuse what the fronts let in.
 const LEAST: usize = 256;
@@ -53,7 +53,7 @@ impl Kind {
 }
 
 /// The place of a call, given back when dropped.
-pub(in crate::service) struct Place<'a> {
+pub(crate) struct Place<'a> {
     of: &'a Places,
     kind: &'a Kind,
     caller: Option<&'a AtomicU32>,

@@ -91,7 +91,7 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inflight::Holder;
+    use crate::edge::inflight::Holder;
 
     fn limit(text: &str) -> RateLimit {
         text.parse().unwrap()
