@@ -18,6 +18,7 @@ pub mod etcd_api;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_options;
 pub mod keyspace;
+pub mod local;
 pub mod metrics;
 pub mod mutants;
 pub mod mvcc;

@@ -12,11 +12,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::archivist::progress::Progress;
 use super::consensus::Consensus;
-use super::local::LocalNode;
 use super::members::Members;
 use super::moments::Moments;
 use super::surveys::Surveys;
 use crate::error::Error;
+use crate::local::LocalNode;
 
 /// Snapshots that are made or read at once, and backups: each takes as much disk as the store.
 const EXPORTS_AT_ONCE: usize = 2;

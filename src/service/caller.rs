@@ -34,7 +34,6 @@ pub use self::backups::BackupPlace;
 use super::Service;
 use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
-use super::local::url;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
@@ -46,6 +45,7 @@ use crate::edge::load::{Asker, Place};
 use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+use crate::local::url;
 use crate::mvcc::Room;
 
 /// Somebody who asks; clones ask for the same one.

@@ -18,7 +18,6 @@ use tokio::time::Instant;
 
 use self::backlog::Backlog;
 use self::counters::ConsensusCounters;
-use super::local::LocalNode;
 use super::read_index::ReadIndex;
 use super::readiness::{Lookout, Readiness};
 use super::token_clock::TokenClock;
@@ -29,6 +28,7 @@ use crate::command::{Outcome, Proposal};
 use crate::deadline::Deadline;
 use crate::edge::inflight::InflightBytes;
 use crate::error::Error;
+use crate::local::LocalNode;
 use crate::openraft_network::forward::ForwardError;
 
 /// The first pause before asking again when nothing new is known of the leader.

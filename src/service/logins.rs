@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use super::SignedTokens;
-use super::local::LocalNode;
 use super::passwords::Passwords;
 use crate::access::AccessRefusal;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::local::LocalNode;
 
 /// Longest password: bcrypt looks at no further byte.
 const MAX_PASSWORD_BYTES: usize = 72;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 
-use crate::service::local::LocalNode;
+use crate::local::LocalNode;
 use crate::service::view::View;
 use crate::store::roster::Roster;
 use crate::tasks;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::SECOND_LOOK;
 use crate::error::StorageError;
-use crate::service::local::LocalNode;
+use crate::local::LocalNode;
 use crate::store::Reading;
 
 /// Bytes that are read in a second at most: a small part of what a disk can do, and a terabyte in a day.

@@ -2,6 +2,9 @@
 //!
 //! Everything above the store is built on a [`LocalNode`]. It starts no task and knows no leader.
 
+pub(crate) mod scans;
+pub(crate) mod soundness;
+
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -11,8 +14,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftMetrics;
 
-use super::scans::Scans;
-use super::soundness::Soundness;
+use self::scans::Scans;
+use self::soundness::Soundness;
 use crate::command::{Alarm, AlarmKind, Command, Rejection};
 use crate::config::{Config, Limits, Secret};
 use crate::deadline::Deadline;
@@ -118,7 +121,7 @@ impl LocalNode {
 
     /// False if others must not count on this node's data: it is damaged, or not yet all that the node once
     /// confirmed.
-    pub(in crate::service) fn is_sound(&self) -> bool {
+    pub(crate) fn is_sound(&self) -> bool {
         let has_everything = self.data.belonging().is_some() && self.suffrage.may_vote().is_ok();
         has_everything && !self.soundness.is_damaged()
     }
