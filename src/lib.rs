@@ -9,6 +9,7 @@ pub mod access;
 pub mod codec;
 pub mod command;
 pub mod config;
+pub mod consensus;
 mod deadline;
 pub mod edge;
 pub mod engine;

@@ -13,6 +13,7 @@ use openraft::{Config as RaftConfig, SnapshotPolicy};
 
 use crate::Raft;
 use crate::config::{Config, PeerEncoding};
+use crate::consensus::Consensus;
 use crate::edge::inflight::InflightBytes;
 use crate::edge::visits::{VisitOptions, Visits};
 use crate::engine::EngineOptions;
@@ -25,7 +26,6 @@ use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
-use crate::service::consensus::Consensus;
 use crate::service::integrity::Integrity;
 use crate::service::members::Members;
 use crate::service::{Service, SignedTokens};

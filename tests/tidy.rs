@@ -35,11 +35,12 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
-const LAYERS: [(&str, &[&str]); 10] = [
+const LAYERS: [(&str, &[&str]); 11] = [
     ("offline", &["store", "mvcc", "engine"]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
-    ("service", &["local", "openraft_network", "watch", "store", "mvcc"]),
+    ("service", &["consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    ("consensus", &["local", "openraft_network", "store"]),
     ("local", &["openraft_network", "store", "mvcc"]),
     ("openraft_network", &[]),
     ("watch", &["store", "mvcc"]),
@@ -94,6 +95,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
+            "src/consensus/",
             "src/local/",
             "src/network/raft.rs",
             "src/raft_types.rs",
@@ -107,7 +109,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 2] = ["src/service", "src/local"];
+const READ_IN_TURN: [&str; 3] = ["src/service", "src/local", "src/consensus"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
 const STRAY_IMPLS: [&str; 34] = [

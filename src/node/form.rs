@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::config::{Config, Entrance, EtcdNode, Place, Plan};
+use crate::consensus::Consensus;
 use crate::service::Gathering;
-use crate::service::consensus::Consensus;
 use crate::service::members::Members;
 
 /// Pause between two rounds.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::service::consensus::Consensus;
+use crate::consensus::Consensus;
 use crate::supervisor::{self, News};
 
 /// How long the supervisor waits for a node that does not serve yet. Without a majority none does, so that

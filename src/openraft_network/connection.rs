@@ -108,7 +108,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // further than to make another. So it goes on by itself, and a late answer counts
         // for the heartbeat that waits when it comes. Otherwise a busy follower would stay
         // loyal to a leader that believes itself alone and refuses all writes. No read
-        // rests on the time that Openraft takes from it: see `service/leadership.rs`.
+        // rests on the time that Openraft takes from it: see `consensus/leadership.rs`.
         let (peer, mut earlier) = (self.clone(), self.taken.subscribe());
         let is_heartbeat = rpc.entries.is_empty();
         let call = tasks::spawn(async move {

@@ -21,8 +21,8 @@ use self::restore::{Proven, Trial};
 use super::backups::Backups;
 use super::moments::unix_ms;
 use super::surveys::{Site, Surveys};
-use super::view::View;
 use crate::NodeId;
+use crate::consensus::view::View;
 use crate::store::Space;
 use crate::tasks::Handle;
 

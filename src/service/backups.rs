@@ -11,10 +11,10 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::archivist::progress::Progress;
-use super::consensus::Consensus;
 use super::members::Members;
 use super::moments::Moments;
 use super::surveys::Surveys;
+use crate::consensus::Consensus;
 use crate::error::Error;
 use crate::local::LocalNode;
 

@@ -32,13 +32,13 @@ use tokio::sync::OnceCell;
 
 pub use self::backups::BackupPlace;
 use super::Service;
-use super::consistency::Consistency;
 use super::credentials::{Credentials, fingerprint, parted};
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
 use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn};
 use crate::config::{CallKind, Limits};
+use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::edge::load::{Asker, Place};

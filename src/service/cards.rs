@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::members::Members;
-use super::view::View;
 use crate::NodeId;
 use crate::command::{CARD_LEVEL, Command, MemberCard, MemberChange, Write, place_of};
+use crate::consensus::view::View;
 use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
 use crate::store::apply::{MemberCards, stored_cards};

@@ -11,12 +11,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::admission::check_member;
-use super::consensus::wait_to_retry;
 use super::introduction::Introduction;
 use super::members::Members;
 use super::members::status::STATUS_TIMEOUT;
 use super::members::voters::in_progress;
 use crate::NodeId;
+use crate::consensus::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 

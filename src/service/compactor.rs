@@ -17,10 +17,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::upkeep::Upkeep;
-use super::view::View;
 use crate::access::Author;
 use crate::command::{AlarmKind, Command, NAMED_LEVEL, OutcomeResult, Rejection, Write};
 use crate::config::KeptHistory;
+use crate::consensus::view::View;
 use crate::mvcc::OLDEST_REVISION;
 use crate::openraft_network::forward::ForwardError;
 

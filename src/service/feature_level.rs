@@ -13,8 +13,8 @@ use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::members::Members;
-use super::view::View;
 use crate::command::{Command, Write};
+use crate::consensus::view::View;
 
 /// Pause between two looks at who runs which release.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 
 use super::introduction::{Introduction, unreachable};
 use super::members::Members;
-use super::view::View;
 use crate::NodeId;
+use crate::consensus::view::View;
 use crate::error::Error;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::ForwardError;

@@ -13,8 +13,8 @@ use openraft::errors::RaftError;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 
-use super::view::View;
 use crate::Raft;
+use crate::consensus::view::View;
 
 /// How long whoever began a change has for its second step.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 
-use super::consensus::{Consensus, RETRY_PAUSE};
 use super::lessor;
 use super::lessor::Leader;
 use super::renewals::{Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
+use crate::consensus::{Consensus, RETRY_PAUSE};
 use crate::error::Error;
 use crate::local::LocalNode;
 use crate::metrics::Counter;

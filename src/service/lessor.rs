@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::lease_clock::{LeaseClock, Step};
-use super::view::View;
+use crate::consensus::view::View;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::lease_table::Upcoming;

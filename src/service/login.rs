@@ -6,10 +6,10 @@ use std::time::Duration;
 use kvorum_jwt::SignError;
 
 use super::Service;
-use super::consistency::Consistency;
 use super::credentials::fingerprint;
 use crate::access::{AccessChange, AccessRefusal, Author, MEMBERS_KEY};
 use crate::command::{Command, Write};
+use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 

@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 
 use super::candidacy::PendingPromotion;
 use super::client_addrs::ClientAddrs;
-use super::consensus::Consensus;
 use super::{cards, feature_level, joining, joint, peers, promotion};
+use crate::consensus::Consensus;
 use crate::local::LocalNode;
 use crate::store::data_dir::ClusterId;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::view::View;
+use crate::consensus::view::View;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 use crate::openraft_network::wire::JSON;

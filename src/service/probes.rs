@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::application::Application;
-use super::consistency::Consistency;
 use super::introduction::{Greeting, Introduction};
-use super::readiness::Contact;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
+use crate::consensus::consistency::Consistency;
+use crate::consensus::readiness::Contact;
 use crate::deadline::Deadline;
 use crate::edge::visits::Visits;
 use crate::error::Error;

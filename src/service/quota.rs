@@ -11,10 +11,10 @@ use bytes::Bytes;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::consistency::Consistency;
 use super::upkeep::Upkeep;
-use super::view::View;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
+use crate::consensus::consistency::Consistency;
+use crate::consensus::view::View;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::metrics::Figures;

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use super::archivist::progress::Progress;
-use super::consensus::Consensus;
 use super::integrity::Integrity;
 use super::members::Members;
 use super::retention::Retention;
 use super::{compactor, quota, snapshots, space};
+use crate::consensus::Consensus;
 use crate::local::LocalNode;
 use crate::metrics::Counter;
 use crate::store::Allowance;

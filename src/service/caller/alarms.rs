@@ -8,8 +8,8 @@
 use super::Caller;
 use crate::access::Request;
 use crate::command::{Alarm, AlarmKind, Command, OutcomeResult, Write};
+use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::service::consistency::Consistency;
 
 /// About how many alarms can be raised: members are any numbers, and all alarms
 /// are rewritten with each.

@@ -4,10 +4,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Caller;
 use crate::access::Request;
+use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::service::backup::Backup;
 use crate::service::backup_status::BackupStatus;
-use crate::service::consistency::Consistency;
 use crate::service::etcd_export::EtcdExport;
 
 /// A place for a backup that is to be made.

@@ -6,9 +6,9 @@
 
 use super::Caller;
 use crate::access::Request;
+use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::mvcc::{Versions, VersionsQuery};
-use crate::service::consistency::Consistency;
 
 /// Versions of a key, and when they were made.
 #[derive(Debug, Clone, PartialEq, Eq)]

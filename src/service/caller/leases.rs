@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::Caller;
 use crate::access::Request;
 use crate::command::{Command, OutcomeResult, Write};
+use crate::consensus::consistency::Consistency;
 use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
 use crate::mvcc::{Meter, ReadError, Room, Store};
-use crate::service::consistency::Consistency;
 use crate::service::renewals::LeaseRenewed;
 use crate::store::MAX_ANSWER_BYTES;
 

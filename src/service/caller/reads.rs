@@ -2,9 +2,9 @@
 
 use super::Caller;
 use crate::access::Request;
+use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::mvcc::{Lookup, Meter, Page, RangeQuery, Readable, Store};
-use crate::service::consistency::Consistency;
 
 impl Caller {
     /// Reads one key, now or at the revision `at`.

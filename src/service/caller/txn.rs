@@ -12,12 +12,12 @@ use crate::access::Request;
 use crate::command::{
     Command, Idempotency, MAX_BUMPED_REVISION, Op, OpOutcome, OutcomeResult, Txn, TxnOutcome, Write,
 };
+use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
 use crate::mvcc::{Meter, ReadError, Room, Store};
 use crate::service::check::{check_range, check_txn};
-use crate::service::consistency::Consistency;
 use crate::store::MAX_ANSWER_BYTES;
 
 /// Most single keys that a transaction reads where it is.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::Caller;
 use crate::access::{AccessChange, Request, Right, Rules};
 use crate::command::{Command, Write};
+use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::service::consistency::Consistency;
 
 impl Caller {
     /// The rules, which have every change that was acknowledged before the call.

@@ -4,9 +4,9 @@ use super::Caller;
 use crate::access::{AccessRefusal, Author, Request};
 use crate::command::{AlarmKind, Command, Outcome, Write};
 use crate::config::CallKind;
+use crate::consensus::consistency::Consistency;
 use crate::edge::load::Place;
 use crate::error::Error;
-use crate::service::consistency::Consistency;
 
 impl Caller {
     /// Commits and applies `command` and returns what it did.

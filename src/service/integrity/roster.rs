@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 
+use crate::consensus::view::View;
 use crate::local::LocalNode;
-use crate::service::view::View;
 use crate::store::roster::Roster;
 use crate::tasks;
 

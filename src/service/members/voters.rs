@@ -15,8 +15,8 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use super::Members;
 use super::calls::CHANGE_TIMEOUT;
 use super::progress::{POLL, coming_voters, lacks_little};
+use crate::consensus::view::leader_of;
 use crate::error::Error;
-use crate::service::view::leader_of;
 use crate::{Member, NodeId, TypeConfig};
 
 type Change = ChangeMembers<NodeId, Member>;

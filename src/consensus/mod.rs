@@ -4,10 +4,20 @@
 //! carried to the leader if not. One that certainly was not carried out is tried again until its deadline,
 //! on whichever node leads by then. One whose fate is unknown never is: trying again could do it twice.
 
+pub mod read_index;
+
 mod backlog;
+pub(crate) mod consistency;
 pub(crate) mod counters;
 mod forwarded;
+mod forwarder;
+mod leadership;
+mod proposer;
+pub(crate) mod readiness;
 mod reads;
+mod token_clock;
+pub(crate) mod view;
+mod write_queue;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +28,11 @@ use tokio::time::Instant;
 
 use self::backlog::Backlog;
 use self::counters::ConsensusCounters;
-use super::read_index::ReadIndex;
-use super::readiness::{Lookout, Readiness};
-use super::token_clock::TokenClock;
-use super::view::{View, why_no_leader};
-use super::write_queue::{Answer, WriteQueue};
-use super::{forwarder, proposer, view};
+use self::read_index::ReadIndex;
+use self::readiness::{Lookout, Readiness};
+use self::token_clock::TokenClock;
+use self::view::{View, why_no_leader};
+use self::write_queue::{Answer, WriteQueue};
 use crate::command::{Outcome, Proposal};
 use crate::deadline::Deadline;
 use crate::edge::inflight::InflightBytes;
@@ -245,7 +254,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::service::view::View;
+    use crate::consensus::view::View;
     use crate::{StoredMembership, Vote};
     use openraft::ServerState;
     use std::time::Duration;

@@ -9,6 +9,9 @@
 //! Openraft names as the leader who led last, also when nobody follows that one any more. Here
 //! a node has a leader as long as one is confirmed.
 
+mod logging;
+mod verdict;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +20,9 @@ use openraft::async_runtime::Instant as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::chronicle::Chronicle;
+use self::logging::Chronicle;
+use self::verdict::Standing;
 use super::read_index::ReadIndex;
-use super::standing::Standing;
 use super::view::{View, why_no_leader};
 use crate::error::Error;
 use crate::openraft_network::forward::ForwardError;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::consensus::counters::ConsensusCounters;
+use super::counters::ConsensusCounters;
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::leadership::{Leadership, Unconfirmed};
 use super::view::View;

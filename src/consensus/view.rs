@@ -9,7 +9,7 @@ use openraft::errors::ForwardToLeader;
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
-use super::consensus::counters::ConsensusCounters;
+use super::counters::ConsensusCounters;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, StoredMembership, TypeConfig, Vote};
 

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use super::Consensus;
+use super::consistency::Consistency;
+use super::readiness::{Contact, PATIENCE};
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
-use crate::service::consistency::Consistency;
-use crate::service::readiness::{Contact, PATIENCE};
 
 impl Consensus {
     /// Waits until the local state is as recent as `consistency` demands.
