@@ -32,7 +32,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// The highest feature level that this release understands.
 ///
 /// Every command begins with the level that it needs, and a cluster has one that all its
-/// members have agreed on (`service/feature_level.rs`). What needs a higher one is not
+/// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
 /// proposed, and where it is met in a log all the same, the node stops rather than diverge.
 pub const FEATURE_LEVEL: u8 = 3;
 /// The highest revision that revisions can be moved on to: half of what programs that read JSON

@@ -20,6 +20,7 @@ pub mod etcd_api;
 pub mod etcd_options;
 pub mod keyspace;
 pub mod local;
+pub mod members;
 pub mod metrics;
 pub mod mutants;
 pub mod mvcc;

@@ -34,13 +34,13 @@ use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
 use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
 use crate::local::at_port;
+use crate::members::Members;
 use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
 pub use crate::replica::StartError;
 use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
 use crate::service::integrity::Integrity;
-use crate::service::members::Members;
 use crate::store::data_dir::{DataDir, claim_restored};
 use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
 

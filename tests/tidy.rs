@@ -35,11 +35,12 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
-const LAYERS: [(&str, &[&str]); 11] = [
+const LAYERS: [(&str, &[&str]); 12] = [
     ("offline", &["store", "mvcc", "engine"]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
-    ("service", &["consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    ("service", &["members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    ("members", &["consensus", "local", "openraft_network", "store"]),
     ("consensus", &["local", "openraft_network", "store"]),
     ("local", &["openraft_network", "store", "mvcc"]),
     ("openraft_network", &[]),
@@ -95,6 +96,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
+            "src/members/",
             "src/consensus/",
             "src/local/",
             "src/network/raft.rs",
@@ -109,10 +111,10 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 3] = ["src/service", "src/local", "src/consensus"];
+const READ_IN_TURN: [&str; 4] = ["src/service", "src/local", "src/consensus", "src/members"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 34] = [
+const STRAY_IMPLS: [&str; 23] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -128,24 +130,13 @@ const STRAY_IMPLS: [&str; 34] = [
     "src/mvcc/value.rs",
     "src/mvcc/versions.rs",
     "src/mvcc/view.rs",
-    "src/service/admission.rs",
-    "src/service/application.rs",
     "src/service/backup.rs",
     "src/service/backup_status.rs",
-    "src/service/cards.rs",
-    "src/service/cluster.rs",
     "src/service/compactor.rs",
     "src/service/etcd_export.rs",
-    "src/service/feature_level.rs",
-    "src/service/founding.rs",
-    "src/service/introduction.rs",
-    "src/service/joining.rs",
-    "src/service/member_list.rs",
-    "src/service/promotion.rs",
     "src/service/quota.rs",
     "src/service/snapshots.rs",
     "src/service/space.rs",
-    "src/service/succession.rs",
     "src/watch/catch_up.rs",
 ];
 

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::http::request::Parts;
+use kvorum::members::greeting::Greeting;
 use kvorum::openraft_network::Inbound;
 use kvorum::openraft_network::forward::ForwardRequest;
 use kvorum::openraft_network::inbound::{Headers, Refusal, Sender};
@@ -14,7 +15,6 @@ use kvorum::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON_STREAM,
 };
 use kvorum::service::Service;
-use kvorum::service::introduction::Greeting;
 use kvorum::simulation::Handle;
 use tokio::sync::mpsc;
 

@@ -22,6 +22,7 @@ use super::error::Failure;
 use super::paced::{self, STALL};
 use super::pieces;
 use crate::error::Error;
+use crate::members::greeting::Greeting;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageRequest};
 use crate::openraft_network::inbound::{Headers, Refusal, Sender};
@@ -31,7 +32,6 @@ use crate::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, JSON_STREAM,
     MAX_FRAME_BYTES,
 };
-use crate::service::introduction::Greeting;
 use crate::service::{Application, Service};
 
 /// How long the sender of a message or a snapshot may be silent.

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::config::{Config, Entrance, EtcdNode, Place, Plan};
 use crate::consensus::Consensus;
+use crate::members::Members;
 use crate::service::Gathering;
-use crate::service::members::Members;
 
 /// Pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::config::{Config, JoinAs};
+use crate::members::Members;
 use crate::service::NotTakenIn;
-use crate::service::members::Members;
 
 /// Pause between two rounds over the addresses.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@
 //! With its help a leader could be elected that lacks acknowledged writes. So a node with
 //! an empty folder listens to nobody until it is let in: at the founding of a cluster, or
 //! by a leader whose leadership a majority has just confirmed without it
-//! (`service/joining.rs`). That leader names the end of its log. All that was ever
+//! (`members/invitation.rs`). That leader names the end of its log. All that was ever
 //! committed with this node's help lies before that position, and until its own log has
 //! reached it, on disk, this node neither votes nor stands. Nor does it follow leaders of
 //! earlier terms, whom it may once have helped to depose.

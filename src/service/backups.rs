@@ -11,12 +11,12 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::archivist::progress::Progress;
-use super::members::Members;
 use super::moments::Moments;
 use super::surveys::Surveys;
 use crate::consensus::Consensus;
 use crate::error::Error;
 use crate::local::LocalNode;
+use crate::members::Members;
 
 /// Snapshots that are made or read at once, and backups: each takes as much disk as the store.
 const EXPORTS_AT_ONCE: usize = 2;

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::application::Application;
-use super::introduction::{Greeting, Introduction};
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
@@ -17,6 +15,8 @@ use crate::consensus::readiness::Contact;
 use crate::deadline::Deadline;
 use crate::edge::visits::Visits;
 use crate::error::Error;
+use crate::members::greeting::{Greeting, Introduction};
+use crate::members::join_request::Application;
 use crate::metrics::Figures;
 use crate::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,

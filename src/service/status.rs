@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Service;
-use super::members::status::{RaisedAlarm, Status};
 use crate::error::Error;
+use crate::members::status::{RaisedAlarm, Status};
 use crate::metrics::resident_bytes;
 use crate::store::apply::with_rules;
 use crate::{NodeId, TypeConfig};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::archivist::progress::Progress;
 use super::integrity::Integrity;
-use super::members::Members;
 use super::retention::Retention;
 use super::{compactor, quota, snapshots, space};
 use crate::consensus::Consensus;
 use crate::local::LocalNode;
+use crate::members::Members;
 use crate::metrics::Counter;
 use crate::store::Allowance;
 use crate::watch::WatchHub;

@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 
 use super::{Backups, EXPORTS_AT_ONCE};
 use crate::config::ArchiveConfig;
+use crate::members::Members;
 use crate::service::archivist::{Desk, Parts};
-use crate::service::members::Members;
 use crate::service::moments::Moments;
 use crate::service::{archivist, moments};
 

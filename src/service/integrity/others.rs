@@ -19,9 +19,9 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 
-use super::super::introduction::{Holding, Introduction, greet};
 use super::judgement::is_majority;
 use crate::NodeId;
+use crate::members::greeting::{Holding, Introduction, greet};
 use crate::openraft_network::Transport;
 use crate::openraft_network::inbound::Refusal;
 use crate::openraft_network::transport::CallError;

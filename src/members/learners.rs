@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::introduction::{Introduction, unreachable};
-use super::members::Members;
-use super::members::progress::{POLL, coming_voters, lacks_little};
+use super::Members;
+use super::greeting::{Introduction, unreachable};
+use super::progress::{POLL, coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::ManageRequest;
 use crate::{Member, NodeId, StoredMembership};
@@ -67,7 +67,7 @@ impl Members {
     ) -> Result<(), Error> {
         let Some(introduction) = self.examine(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.view().membership.get_node(&id).is_some();
-        // A member that lost its folder is let in by `joining.rs`.
+        // A member that lost its folder is let in by `invitation.rs`.
         if !is_member && introduction.cluster_id.is_none() {
             self.let_in(&introduction, addr).await?;
         }

@@ -8,7 +8,23 @@
 //! 3. `cluster`: a change as a whole, wherever it is asked for.
 //! 4. `founding`, `application`, `promotion`, `cards`, `feature_level`, `member_list`: those who ask.
 
+mod cards;
+mod client_addrs;
+mod feature_level;
+pub(crate) mod founding;
+mod invitation;
+pub(crate) mod join_request;
+mod joint_consensus;
+mod leader_transfer;
+mod learners;
+mod pending_promotion;
+mod promotion;
+mod reconnect;
+
 pub(crate) mod calls;
+pub mod changes;
+pub mod greeting;
+pub mod list;
 pub(crate) mod progress;
 pub mod status;
 pub(crate) mod voters;
@@ -18,9 +34,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::candidacy::PendingPromotion;
-use super::client_addrs::ClientAddrs;
-use super::{cards, feature_level, joining, joint, peers, promotion};
+use self::client_addrs::ClientAddrs;
+use self::pending_promotion::PendingPromotion;
 use crate::consensus::Consensus;
 use crate::local::LocalNode;
 use crate::store::data_dir::ClusterId;
@@ -59,9 +74,9 @@ impl Members {
         node.runtime.spawn(feature_level::run(weak(), view()));
         node.runtime.spawn(cards::run(weak(), view()));
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
-        node.runtime.spawn(joining::run(weak(), node.transport.clone(), view()));
-        node.runtime.spawn(joint::run(node.raft.clone(), view()));
-        node.runtime.spawn(peers::run(node.transport.clone(), view()));
+        node.runtime.spawn(invitation::run(weak(), node.transport.clone(), view()));
+        node.runtime.spawn(joint_consensus::run(node.raft.clone(), view()));
+        node.runtime.spawn(reconnect::run(node.transport.clone(), view()));
         members
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::members::Members;
+use super::Members;
 use crate::NodeId;
 use crate::command::{CARD_LEVEL, Command, MemberCard, MemberChange, Write, place_of};
 use crate::consensus::view::View;

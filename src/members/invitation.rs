@@ -14,8 +14,8 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::watch;
 
-use super::introduction::{Introduction, unreachable};
-use super::members::Members;
+use super::Members;
+use super::greeting::{Introduction, unreachable};
 use crate::NodeId;
 use crate::consensus::view::View;
 use crate::error::Error;

@@ -1,8 +1,8 @@
 //! Has a learner ask for its vote by itself, once it has everything.
 //!
-//! An operator who adds a node says whether it is to vote, and the node notes that (`candidacy.rs`). From
+//! An operator who adds a node says whether it is to vote, and the node notes that (`pending_promotion.rs`). From
 //! then on nobody has to wait for it: it asks the leader of the time, who checks what is checked of
-//! every promotion (`cluster.rs`).
+//! every promotion (`changes.rs`).
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::members::Members;
-use super::members::progress::{coming_voters, lacks_little};
+use super::Members;
+use super::progress::{coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 

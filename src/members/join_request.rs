@@ -1,15 +1,15 @@
 //! How a node that belongs to no cluster asks for one, and how members answer.
 //!
 //! It asks whichever members it was told of; they carry that to their leader, who takes it in as it
-//! does a node that an operator adds (`admission.rs`). Before it says what it wants, and shows the
-//! cluster's secret, both sides have proven in a greeting that they know it (`introduction.rs`).
+//! does a node that an operator adds (`learners.rs`). Before it says what it wants, and shows the
+//! cluster's secret, both sides have proven in a greeting that they know it (`greeting.rs`).
 
 use std::time::Duration;
 
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::members::Members;
+use super::Members;
 use crate::NodeId;
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{ANY_NODE, CallError, JOIN, Purpose};

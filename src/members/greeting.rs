@@ -17,7 +17,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
-use super::members::Members;
+use super::Members;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, Purpose};
 use crate::openraft_network::wire::JSON;

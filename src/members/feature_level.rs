@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::members::Members;
+use super::Members;
 use crate::command::{Command, Write};
 use crate::consensus::view::View;
 

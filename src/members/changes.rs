@@ -3,18 +3,18 @@
 //! The leader makes one at a time. Another node carries the call there, and to the next leader if that one
 //! is deposed on the way. Waiting has limits of its own; what goes on after one says so.
 
-use super::members::progress::POLL;
+use super::progress::POLL;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::admission::check_member;
-use super::introduction::Introduction;
-use super::members::Members;
-use super::members::status::STATUS_TIMEOUT;
-use super::members::voters::in_progress;
+use super::Members;
+use super::greeting::Introduction;
+use super::learners::check_member;
+use super::status::STATUS_TIMEOUT;
+use super::voters::in_progress;
 use crate::NodeId;
 use crate::consensus::wait_to_retry;
 use crate::error::{Error, RETRY_AFTER};

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use openraft::errors::{InitializeError, RaftError};
 
-use super::admission::check_member;
-use super::introduction::{Introduction, unreachable};
-use super::members::Members;
+use super::Members;
+use super::greeting::{Introduction, unreachable};
+use super::learners::check_member;
 use crate::config::{Founder, Plan};
 use crate::error::Error;
 use crate::openraft_network::transport::ANY_NODE;

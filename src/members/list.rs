@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
+use super::Members;
 use super::client_addrs::at_port_of;
-use super::members::Members;
 use crate::command::{MemberCard, place_of};
 use crate::{NodeId, StoredMembership};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::members::Members;
-use super::members::progress::{POLL, lacks_little};
+use super::Members;
+use super::progress::{POLL, lacks_little};
 use crate::NodeId;
 use crate::error::Error;
 
