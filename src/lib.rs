@@ -19,6 +19,7 @@ pub mod etcd_api;
 #[cfg(not(feature = "simulation"))]
 pub mod etcd_options;
 pub mod keyspace;
+pub mod leases;
 pub mod local;
 pub mod members;
 pub mod metrics;

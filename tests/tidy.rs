@@ -35,11 +35,12 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
-const LAYERS: [(&str, &[&str]); 12] = [
+const LAYERS: [(&str, &[&str]); 13] = [
     ("offline", &["store", "mvcc", "engine"]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
-    ("service", &["members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    ("service", &["leases", "members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    ("leases", &["consensus", "local", "openraft_network", "store"]),
     ("members", &["consensus", "local", "openraft_network", "store"]),
     ("consensus", &["local", "openraft_network", "store"]),
     ("local", &["openraft_network", "store", "mvcc"]),
@@ -96,6 +97,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
+            "src/leases/",
             "src/members/",
             "src/consensus/",
             "src/local/",
@@ -111,7 +113,7 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 4] = ["src/service", "src/local", "src/consensus", "src/members"];
+const READ_IN_TURN: [&str; 5] = ["src/service", "src/local", "src/consensus", "src/members", "src/leases"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
 const STRAY_IMPLS: [&str; 23] = [

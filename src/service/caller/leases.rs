@@ -14,8 +14,8 @@ use crate::command::{Command, OutcomeResult, Write};
 use crate::consensus::consistency::Consistency;
 use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
+use crate::leases::renewals::LeaseRenewed;
 use crate::mvcc::{Meter, ReadError, Room, Store};
-use crate::service::renewals::LeaseRenewed;
 use crate::store::MAX_ANSWER_BYTES;
 
 /// Longest time to live that can be asked for, in seconds.

@@ -13,7 +13,7 @@ use openraft::ServerState;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::lease_clock::{LeaseClock, Step};
+use super::clock::{LeaseClock, Step};
 use crate::consensus::view::View;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;

@@ -4,13 +4,16 @@
 //! `lease_clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
 //! the end of its lease wins.
 
+mod clock;
+mod lessor;
+pub(crate) mod renewals;
+
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 
-use super::lessor;
-use super::lessor::Leader;
-use super::renewals::{Renew, Renewals, Renewed};
+use self::lessor::Leader;
+use self::renewals::{Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::{Consensus, RETRY_PAUSE};
 use crate::error::Error;
