@@ -6,6 +6,7 @@
 //! one way: `network` (or a peer) → `service` → Raft → `store` → `mvcc`.
 
 pub mod access;
+pub mod backups;
 pub mod codec;
 pub mod command;
 pub mod config;
@@ -29,8 +30,6 @@ pub mod mvcc;
 pub mod network;
 #[cfg(not(feature = "simulation"))]
 pub mod node;
-#[cfg(not(feature = "simulation"))]
-pub mod offline;
 pub mod openraft_network;
 mod raft_types;
 pub mod replica;

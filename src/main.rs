@@ -7,10 +7,10 @@ use std::process::{self, ExitCode};
 use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
+use kvorum::backups::offline::{self, RecoverArgs, RestoreArgs};
 use kvorum::config::{Config, ConfigError, ServeArgs};
 use kvorum::etcd_options::{self, Launch, Told};
 use kvorum::node::StartError;
-use kvorum::offline::{self, RecoverArgs, RestoreArgs};
 use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
 use kvorum::{Node, start_node, telemetry};

@@ -36,10 +36,13 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
 const LAYERS: [(&str, &[&str]); 13] = [
-    ("offline", &["store", "mvcc", "engine"]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
-    ("service", &["leases", "members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"]),
+    (
+        "service",
+        &["backups", "leases", "members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"],
+    ),
+    ("backups", &["members", "consensus", "local", "store", "mvcc", "engine"]),
     ("leases", &["consensus", "local", "openraft_network", "store"]),
     ("members", &["consensus", "local", "openraft_network", "store"]),
     ("consensus", &["local", "openraft_network", "store"]),
@@ -88,7 +91,7 @@ const CRATES: [(&str, &[&str]); 10] = [
     ("actix_service", &["src/network/"]),
     ("actix_web", &["src/network/"]),
     ("tonic", &["src/etcd_api/"]),
-    ("kvorum_archive", &["src/config/archive.rs", "src/offline/", "src/service/", "src/store/replay"]),
+    ("kvorum_archive", &["src/config/archive.rs", "src/backups/", "src/store/replay"]),
     ("kvorum_etcd_proto", &["src/etcd_api/"]),
     ("kvorum_tls", &["src/node/tls.rs", "src/network/", "src/etcd_api/", "src/openraft_network/carrier.rs"]),
     (
@@ -97,6 +100,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
+            "src/backups/",
             "src/leases/",
             "src/members/",
             "src/consensus/",
@@ -113,10 +117,11 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 5] = ["src/service", "src/local", "src/consensus", "src/members", "src/leases"];
+const READ_IN_TURN: [&str; 6] =
+    ["src/service", "src/local", "src/consensus", "src/members", "src/leases", "src/backups"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 23] = [
+const STRAY_IMPLS: [&str; 20] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -132,10 +137,7 @@ const STRAY_IMPLS: [&str; 23] = [
     "src/mvcc/value.rs",
     "src/mvcc/versions.rs",
     "src/mvcc/view.rs",
-    "src/service/backup.rs",
-    "src/service/backup_status.rs",
     "src/service/compactor.rs",
-    "src/service/etcd_export.rs",
     "src/service/quota.rs",
     "src/service/snapshots.rs",
     "src/service/space.rs",

@@ -11,11 +11,7 @@
 //! request's time limit, on whichever node leads by then. One whose fate is
 //! unknown never is: the caller is told so, since trying again could do it twice.
 
-pub mod backup;
-pub mod backup_status;
-mod backups;
 pub mod caller;
-pub mod etcd_export;
 mod login;
 pub mod metrics;
 mod prefix_load;
@@ -26,28 +22,26 @@ pub mod status;
 mod upkeep;
 pub mod writes;
 
-#[cfg(not(feature = "simulation"))]
-mod archive_check;
-mod archivist;
 mod check;
 mod compactor;
 mod credentials;
 pub mod integrity;
 mod logins;
-mod moments;
 mod passwords;
 mod quota;
 mod retention;
 mod signed_tokens;
 mod space;
-mod surveys;
 
 use std::sync::Arc;
 
-use self::backups::Backups;
 use self::logins::Logins;
 use self::stats::Stats;
 use self::upkeep::Upkeep;
+use crate::backups::Backups;
+pub use crate::backups::backup::{BACKUP_HELD_BYTES, Backup};
+pub use crate::backups::etcd_export::{EtcdExport, EtcdSnapshot};
+pub use crate::backups::status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
 use crate::consensus::Consensus;
 pub use crate::consensus::consistency::Consistency;
 pub use crate::consensus::readiness::Contact;
@@ -64,14 +58,11 @@ pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};
 pub use crate::openraft_network::traffic::PeerFigures;
 use crate::watch::{WatchHub, WatchOptions};
-pub use backup::{BACKUP_HELD_BYTES, Backup};
-pub use backup_status::{ArchiveMoment, ArchiveWindow, BackupStatus, TestRestore};
 pub use caller::history::{KeyHistory, NotedMoment};
 pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
 pub use caller::watches::{NotWatched, Watches};
 pub use caller::{BackupPlace, Caller};
 pub use credentials::Credentials;
-pub use etcd_export::{EtcdExport, EtcdSnapshot};
 pub use integrity::{Call, Waiting, start_again_over};
 pub use metrics::{Sight, Vitals};
 pub use prefix_load::{LoadByPrefix, PrefixLoad};

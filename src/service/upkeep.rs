@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use super::archivist::progress::Progress;
 use super::integrity::Integrity;
 use super::retention::Retention;
 use super::{compactor, quota, snapshots, space};
+use crate::backups::archivist::progress::Progress;
 use crate::consensus::Consensus;
 use crate::local::LocalNode;
 use crate::members::Members;

@@ -4,11 +4,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Caller;
 use crate::access::Request;
+use crate::backups::backup::Backup;
+use crate::backups::etcd_export::EtcdExport;
+use crate::backups::status::BackupStatus;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::service::backup::Backup;
-use crate::service::backup_status::BackupStatus;
-use crate::service::etcd_export::EtcdExport;
 
 /// A place for a backup that is to be made.
 pub struct BackupPlace {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Integrity;
+use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
-use crate::service::moments::unix_ms;
 use crate::store::data_dir::DataDir;
 use crate::store::rebuilding::{Rebuilding, Stage};
 use crate::store::roster::Roster;

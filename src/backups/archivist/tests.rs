@@ -6,11 +6,11 @@ use std::path::Path;
 use kvorum_archive::{End, SegmentHeader};
 
 use super::*;
+use crate::backups::revision_times::unix_ms;
 use crate::codec::Reader;
 use crate::command::Command;
 use crate::mvcc::EngineOptions;
 use crate::replica::testing::{NOWHERE, Node};
-use crate::service::moments::unix_ms;
 use crate::store::log_codec::read_entry;
 use crate::store::refounding::note_former;
 use crate::store::replay::{Until, replay};

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvorum_backup::{Header, LARGEST_PIECE};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::backups::Backups;
+use super::Backups;
 use super::etcd_export::SPARED_BYTES;
 use crate::NodeId;
 use crate::error::{Error, StorageError};

@@ -18,10 +18,10 @@ use kvorum_archive::{Archive, ArchiveError};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
+use crate::backups::listing::Site;
+use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, Meter, RangeQuery, Store};
-use crate::service::moments::unix_ms;
-use crate::service::surveys::Site;
 use crate::store::apply::{stored_rules, with_rules};
 use crate::store::data_dir::{create_dir, forget_test_restore, test_restore};
 use crate::store::refounding::place_of_store;

@@ -15,7 +15,7 @@ use kvorum_etcd_snapshot as etcd;
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::sorter::Sorter;
-use super::backups::Backups;
+use super::Backups;
 use crate::LogId;
 use crate::command::{Alarm, AlarmKind, MemberCard};
 use crate::error::{Error, StorageError};

@@ -14,8 +14,8 @@ use super::Archivist;
 use super::chain::{Chain, DAY_MS, Link};
 use super::copy::{self, Sent};
 use super::trouble::Trouble;
+use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
-use crate::service::moments::unix_ms;
 use crate::tasks;
 
 /// The first and the longest pause before a copy that failed is tried again.

@@ -3,16 +3,27 @@
 //! A running node makes a `backup` in one file or an `etcd_export`, and its `archivist` ships the log
 //! continuously, which `archive_check` proves by restoring it. None of it holds up a request.
 
+pub mod backup;
+pub mod etcd_export;
+#[cfg(not(feature = "simulation"))]
+pub mod offline;
+pub mod status;
+
+pub(crate) mod archivist;
+mod listing;
+pub(crate) mod revision_times;
 mod start;
+#[cfg(not(feature = "simulation"))]
+mod test_restore;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::archivist::progress::Progress;
-use super::moments::Moments;
-use super::surveys::Surveys;
+use self::archivist::progress::Progress;
+use self::listing::Surveys;
+use self::revision_times::Moments;
 use crate::consensus::Consensus;
 use crate::error::Error;
 use crate::local::LocalNode;

@@ -10,9 +10,9 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::backups::Backups;
-use super::moments::unix_ms;
-use super::surveys::{Found, Site};
+use super::Backups;
+use super::listing::{Found, Site};
+use super::revision_times::unix_ms;
 use crate::metrics::Figures;
 
 /// The archive of the cluster, as the answering node knows it.

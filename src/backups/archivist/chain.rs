@@ -15,8 +15,8 @@ use super::copy::Copied;
 use super::entries::{Part, gather};
 use super::trouble::Trouble;
 use super::{Archivist, LOOK, Parts};
+use crate::backups::revision_times::unix_ms;
 use crate::mutants::Mutant;
-use crate::service::moments::unix_ms;
 use crate::store::Milestone;
 use crate::store::refounding::former_of;
 

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 use super::Parts;
 use super::trouble::Trouble;
+use crate::backups::revision_times::{Moments, unix_ms};
 use crate::error::StorageError;
-use crate::service::moments::{Moments, unix_ms};
 use crate::store::snapshot::StateCopy;
 use crate::store::{Level, Milestone, Space};
 use crate::tasks;

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::restore::{Proven, Trial};
-use super::backups::Backups;
-use super::moments::unix_ms;
-use super::surveys::{Site, Surveys};
+use super::Backups;
+use super::listing::{Site, Surveys};
+use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::consensus::view::View;
 use crate::store::Space;

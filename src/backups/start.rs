@@ -1,18 +1,18 @@
 //! The start of what backups do by themselves: the notes of times, the archive, and its test restores.
 
 #[cfg(not(feature = "simulation"))]
-use crate::service::archive_check;
+use super::test_restore;
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
+use super::archivist::{Desk, Parts};
+use super::revision_times::Moments;
 use super::{Backups, EXPORTS_AT_ONCE};
+use super::{archivist, revision_times};
 use crate::config::ArchiveConfig;
 use crate::members::Members;
-use crate::service::archivist::{Desk, Parts};
-use crate::service::moments::Moments;
-use crate::service::{archivist, moments};
 
 impl Backups {
     /// Begins tasks that end with Raft, and keep nothing open while they wait.
@@ -37,11 +37,11 @@ impl Backups {
             let node = weak.upgrade()?;
             Some((node.data.belonging().map(|it| it.cluster_id), node.revision()))
         };
-        node.runtime.spawn(moments::run(backups.moments.clone(), state));
+        node.runtime.spawn(revision_times::run(backups.moments.clone(), state));
         if let Some(options) = &node.config.archive {
             archivist::start(backups.desk(options.clone()));
             #[cfg(not(feature = "simulation"))]
-            node.runtime.spawn(archive_check::run(
+            node.runtime.spawn(test_restore::run(
                 Arc::downgrade(&backups),
                 options.check_interval,
                 consensus.view.clone(),

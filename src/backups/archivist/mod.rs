@@ -13,7 +13,7 @@ mod copies;
 mod copy;
 mod entries;
 mod line;
-pub(super) mod progress;
+pub(crate) mod progress;
 mod trouble;
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use self::chain::Chain;
 use self::copies::{CopyPlan, Copying};
 use self::progress::{ArchiveFigures, Progress};
 use self::trouble::Trouble;
-use super::moments::Moments;
+use super::revision_times::Moments;
 use crate::config::ArchiveConfig;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::view::View;
