@@ -43,6 +43,7 @@ pub mod store;
 pub mod supervisor;
 mod tasks;
 pub mod telemetry;
+pub mod upkeep;
 pub mod watch;
 
 #[cfg(not(feature = "simulation"))]

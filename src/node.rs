@@ -40,9 +40,9 @@ use crate::openraft_network::Inbound;
 pub use crate::replica::StartError;
 use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
-use crate::service::integrity::Integrity;
 use crate::store::data_dir::{DataDir, claim_restored};
 use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
+use crate::upkeep::integrity::Integrity;
 
 /// How long a leader may take to find a successor before it stops.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);

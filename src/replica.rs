@@ -27,7 +27,6 @@ use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
 use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
-use crate::service::integrity::Integrity;
 use crate::service::{Service, SignedTokens};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
 use crate::store::rebuilding::Rebuilding;
@@ -35,6 +34,7 @@ use crate::store::refounding::adopt_state;
 use crate::store::roster::Roster;
 use crate::store::{FatalHook, LogOptions, RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
+use crate::upkeep::integrity::Integrity;
 
 /// Parts of a disk that buffers and log take at most. On a small disk they would otherwise leave no
 /// room for the data.

@@ -35,13 +35,25 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
-const LAYERS: [(&str, &[&str]); 13] = [
+const LAYERS: [(&str, &[&str]); 14] = [
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
     (
         "service",
-        &["backups", "leases", "members", "consensus", "local", "openraft_network", "watch", "store", "mvcc"],
+        &[
+            "upkeep",
+            "backups",
+            "leases",
+            "members",
+            "consensus",
+            "local",
+            "openraft_network",
+            "watch",
+            "store",
+            "mvcc",
+        ],
     ),
+    ("upkeep", &["backups", "members", "consensus", "local", "watch", "openraft_network", "store", "mvcc"]),
     ("backups", &["members", "consensus", "local", "store", "mvcc", "engine"]),
     ("leases", &["consensus", "local", "openraft_network", "store"]),
     ("members", &["consensus", "local", "openraft_network", "store"]),
@@ -100,6 +112,7 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
+            "src/upkeep/",
             "src/backups/",
             "src/leases/",
             "src/members/",
@@ -117,11 +130,11 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 6] =
-    ["src/service", "src/local", "src/consensus", "src/members", "src/leases", "src/backups"];
+const READ_IN_TURN: [&str; 7] =
+    ["src/service", "src/local", "src/consensus", "src/members", "src/leases", "src/backups", "src/upkeep"];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 20] = [
+const STRAY_IMPLS: [&str; 16] = [
     "src/mvcc/alarm.rs",
     "src/mvcc/feature_level.rs",
     "src/mvcc/foundation.rs",
@@ -137,10 +150,6 @@ const STRAY_IMPLS: [&str; 20] = [
     "src/mvcc/value.rs",
     "src/mvcc/versions.rs",
     "src/mvcc/view.rs",
-    "src/service/compactor.rs",
-    "src/service/quota.rs",
-    "src/service/snapshots.rs",
-    "src/service/space.rs",
     "src/watch/catch_up.rs",
 ];
 

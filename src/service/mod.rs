@@ -16,28 +16,20 @@ mod login;
 pub mod metrics;
 mod prefix_load;
 pub mod probes;
-mod snapshots;
 mod stats;
 pub mod status;
-mod upkeep;
 pub mod writes;
 
 mod check;
-mod compactor;
 mod credentials;
-pub mod integrity;
 mod logins;
 mod passwords;
-mod quota;
-mod retention;
 mod signed_tokens;
-mod space;
 
 use std::sync::Arc;
 
 use self::logins::Logins;
 use self::stats::Stats;
-use self::upkeep::Upkeep;
 use crate::backups::Backups;
 pub use crate::backups::backup::{BACKUP_HELD_BYTES, Backup};
 pub use crate::backups::etcd_export::{EtcdExport, EtcdSnapshot};
@@ -57,17 +49,18 @@ pub use crate::members::join_request::{Application, NotTakenIn};
 pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};
 pub use crate::openraft_network::traffic::PeerFigures;
+use crate::upkeep::Upkeep;
+pub use crate::upkeep::integrity::{Call, Waiting, start_again_over};
+pub use crate::upkeep::snapshots::SnapshotInfo;
 use crate::watch::{WatchHub, WatchOptions};
 pub use caller::history::{KeyHistory, NotedMoment};
 pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
 pub use caller::watches::{NotWatched, Watches};
 pub use caller::{BackupPlace, Caller};
 pub use credentials::Credentials;
-pub use integrity::{Call, Waiting, start_again_over};
 pub use metrics::{Sight, Vitals};
 pub use prefix_load::{LoadByPrefix, PrefixLoad};
 pub use signed_tokens::SignedTokens;
-pub use snapshots::SnapshotInfo;
 pub use status::{ClusterStatus, Identity, MemberStatus, StateHash};
 
 /// The node's service: the parts that do the work, and what it takes to let callers in.

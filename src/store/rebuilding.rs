@@ -3,7 +3,7 @@
 //! A node that finds itself damaged writes the note and starts again. The start reads what there is, and sets
 //! aside what has to go. Mostly that is the state alone, which is made anew out of snapshot and log
 //! (`state_recovery.rs`). If the log is damaged, all goes, and only if the others suffice then
-//! (`service/integrity/others.rs`). The folder is then that of a member that has lost its log: a leader lets it
+//! (`upkeep/integrity/others.rs`). The folder is then that of a member that has lost its log: a leader lets it
 //! in again and has it sent everything, and until then it neither votes nor stands
 //! (`openraft_network/suffrage.rs`). Every step may be repeated, so that a crash at any time only delays the
 //! rest.

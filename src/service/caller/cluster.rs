@@ -16,8 +16,8 @@ use crate::members::greeting::Introduction;
 use crate::members::list::ClusterMember;
 use crate::members::status::Status;
 use crate::service::prefix_load::LoadByPrefix;
-use crate::service::snapshots::SnapshotInfo;
 use crate::service::status::{ClusterStatus, StateHash};
+use crate::upkeep::snapshots::SnapshotInfo;
 
 /// The most members that may be awaited: the leader calls each of them.
 const MAX_AWAITED: usize = 100;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
+use super::Upkeep;
 use super::retention::{Holdings, Retention};
-use super::upkeep::Upkeep;
 use crate::error::Error;
 use crate::store::Level;
 use crate::{NodeId, TypeConfig, tasks};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::ServerState;
 use tokio::sync::watch;
 
-use super::upkeep::Upkeep;
+use super::Upkeep;
 use crate::command::{AlarmKind, Command, OutcomeResult, QuotaChange, Write};
 use crate::consensus::consistency::Consistency;
 use crate::consensus::view::View;

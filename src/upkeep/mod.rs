@@ -3,11 +3,18 @@
 //! `space` looks after the disk, `snapshots` after the length of the log, `compactor` after old revisions,
 //! `quota` after the counts of quotas, and `integrity` after damage.
 
+pub mod integrity;
+
+mod compactor;
+mod disk;
+mod quota;
+mod retention;
+pub(crate) mod snapshots;
+
 use std::sync::Arc;
 
-use super::integrity::Integrity;
-use super::retention::Retention;
-use super::{compactor, quota, snapshots, space};
+use self::integrity::Integrity;
+use self::retention::Retention;
 use crate::backups::archivist::progress::Progress;
 use crate::consensus::Consensus;
 use crate::local::LocalNode;
@@ -44,7 +51,7 @@ impl Upkeep {
             integrity: Integrity::start(members, watch),
         });
         let weak = || Arc::downgrade(&upkeep);
-        node.runtime.spawn(space::run(weak()));
+        node.runtime.spawn(disk::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
         node.runtime.spawn(quota::run(weak(), consensus.view.clone()));
         if let Some(kept) = node.config.kept_history {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use tokio::time::Instant;
 
-use super::upkeep::Upkeep;
+use super::Upkeep;
 use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -195,7 +195,12 @@ impl Upkeep {
         }
         // A node that lags could refuse what was carried out meanwhile. If nobody tells how
         // things stand, the log has the last word.
-        if self.consensus.wait_for(super::consistency::Consistency::Linearizable, deadline).await.is_err() {
+        if self
+            .consensus
+            .wait_for(crate::consensus::consistency::Consistency::Linearizable, deadline)
+            .await
+            .is_err()
+        {
             return Ok(());
         }
         match self.who_lacks_room(&command.write) {

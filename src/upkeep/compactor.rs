@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::upkeep::Upkeep;
+use super::Upkeep;
 use crate::access::Author;
 use crate::command::{AlarmKind, Command, NAMED_LEVEL, OutcomeResult, Rejection, Write};
 use crate::config::KeptHistory;
