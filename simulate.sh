@@ -7,7 +7,7 @@
 #   ./simulate.sh test                   that it repeats, and finds planted bugs
 #   ./simulate.sh build                  only what takes long
 #
-# simulation/src/main.rs tells what is simulated and what is real.
+# proof/simulation/src/main.rs tells what is simulated and what is real.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh
@@ -20,10 +20,10 @@ CARGO_TARGET_DIR=$(absolute "${KVORUM_SIMULATION_TARGET_DIR:-$CACHE_DIR/simulati
 # shellcheck disable=SC2119  # the packages named there suffice
 command -v cc >/dev/null || install_system_packages
 require_cargo
-(cd "$ROOT/simulation" && cargo build --release --locked --quiet) >&2
+(cd "$ROOT/proof/simulation" && cargo build --release --locked --quiet) >&2
 case ${1:-} in
-    build) (cd "$ROOT/simulation" && exec cargo test --release --locked --quiet --test runs --no-run) >&2 ;;
-    test) (cd "$ROOT/simulation" && exec cargo test --release --locked --quiet --test runs) >&2 ;;
+    build) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs --no-run) >&2 ;;
+    test) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs) >&2 ;;
     *)
         commit=$(git -C "$ROOT" describe --always --dirty --abbrev=10 2>/dev/null || printf 'unknown')
         KVORUM_COMMIT=$commit exec "$CARGO_TARGET_DIR/release/kvorum-simulation" "$@"

@@ -161,7 +161,7 @@ documents() {
     step 'examples in the documentation' quick test --workspace --doc --quiet
     # A workspace of its own. Nothing is linked, so the fuzzer's C++ need not be compiled.
     CARGO_TARGET_DIR=$CACHE_DIR/fuzz CUSTOM_LIBFUZZER_PATH=/unused/libfuzzer.a \
-        step 'fuzz targets' cargo check --locked --quiet --manifest-path fuzz/Cargo.toml
+        step 'fuzz targets' cargo check --locked --quiet --manifest-path proof/fuzz/Cargo.toml
 }
 
 # What one seed does must stay found, and every run looks for something new.
@@ -256,11 +256,13 @@ tests_of() {
         # A module's tests lie in its file, or beside it in the folder that it shares with others.
         src/*) cargo+=(--lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
         tests/cluster/*) cargo+=(--test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
+        proof/fuzz* | proof/simulation*) die "$file has a workspace of its own; ./test.sh --help lists the parts" ;;
         # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
-        crates/*) module=${file#crates/} && cargo=(cargo test --locked --tests -p "kvorum-${module%%/*}") module= ;;
+        crates/* | proof/*)
+            cargo=(cargo test --locked --tests --manifest-path "$(cut -d / -f 1,2 <<<"$file")/Cargo.toml") module= ;;
         *) die "no tests belong to $file alone; ./test.sh --help lists the parts of the suite" ;;
     esac
-    [[ $file == crates/* ]] || scripts/rocksdb.sh >/dev/null
+    [[ $file == crates/* || $file == proof/* ]] || scripts/rocksdb.sh >/dev/null
     "${cargo[@]}" --quiet -- --test-threads "$THREADS" "${2-$module}" | tee "$STEPS_WORK/output"
     grep -q '^test result: ok. [1-9]' "$STEPS_WORK/output" ||
         die "no test has '${2-$module}' in its path; give a NAME that one has, or run ./test.sh unit"

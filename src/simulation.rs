@@ -1,7 +1,7 @@
 //! The other side of the seams that a simulation needs: tasks that belong to a node
 //! and end with it, connections that it carries, times that it draws.
 //!
-//! Compiled for the crate in `simulation/` only. Holds no policy: what happens when is
+//! Compiled for the crate in `proof/simulation/` only. Holds no policy: what happens when is
 //! decided by the [`World`] that the simulation installs. All of it lives in one
 //! thread.
 

@@ -129,6 +129,12 @@ const CRATES: [(&str, &[&str]); 10] = [
     ),
 ];
 
+/// The folders with source in Rust.
+const RUST_FOLDERS: [&str; 4] = ["src", "crates", "proof", "tests"];
+
+/// Packages with a workspace of their own, which compile the server or parts of it.
+const OWN_WORKSPACES: [&str; 2] = ["proof/fuzz", "proof/simulation"];
+
 /// Folders whose files can be read one after the other.
 const READ_IN_TURN: [&str; 7] =
     ["src/service", "src/local", "src/consensus", "src/members", "src/leases", "src/backups", "src/upkeep"];
@@ -219,7 +225,8 @@ fn files(folder: &str, extension: &str) -> Vec<Source> {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).expect("a folder of the repository can be listed") {
             let path = entry.expect("a folder of the repository can be listed").path();
-            if path.is_dir() {
+            // Cargo builds there for a workspace of its own.
+            if path.is_dir() && !path.ends_with("target") {
                 folders.push(path);
             } else if has_extension(&path, extension) {
                 found.push(read(&path));
@@ -401,12 +408,14 @@ fn crates_appear_only_where_they_belong() {
 
 #[test]
 fn satellites_do_not_depend_on_the_server() {
-    for entry in fs::read_dir(root().join("crates")).expect("there are satellites") {
-        let manifest = entry.expect("the folder can be listed").path().join("Cargo.toml");
-        let text = fs::read_to_string(&manifest).expect("each satellite has a manifest");
+    let mut manifests: Vec<_> =
+        ["crates", "proof"].into_iter().flat_map(|folder| files(folder, "toml")).collect();
+    manifests.retain(|manifest| !OWN_WORKSPACES.iter().any(|own| manifest.path.starts_with(own)));
+    assert!(!manifests.is_empty(), "there are satellites");
+    for manifest in manifests {
         for heavy in ["rocksdb", "openraft", "actix-web"] {
-            let depends = text.lines().any(|line| line.starts_with(heavy));
-            assert!(!depends, "{} depends on {heavy}", manifest.display());
+            let depends = manifest.text.lines().any(|line| line.starts_with(heavy));
+            assert!(!depends, "{} depends on {heavy}", manifest.path);
         }
     }
 }
@@ -418,7 +427,7 @@ fn no_leftovers() {
         [("to", "do!("), ("unimple", "mented!("), ("db", "g!("), ("FIX", "ME"), ("TO", "DO"), ("XX", "X")]
             .map(|(start, end)| format!("{start}{end}"));
     let mut found = Vec::new();
-    for source in ["src", "crates", "tests"].into_iter().flat_map(sources) {
+    for source in RUST_FOLDERS.into_iter().flat_map(sources) {
         for (number, line) in source.text.lines().enumerate() {
             for leftover in leftovers.iter().filter(|leftover| line.contains(leftover.as_str())) {
                 found.push(format!("{}:{}: {leftover}", source.path, number + 1));
@@ -430,7 +439,7 @@ fn no_leftovers() {
 
 #[test]
 fn every_file_says_what_it_is() {
-    let silent: Vec<_> = ["src", "crates", "tests"]
+    let silent: Vec<_> = RUST_FOLDERS
         .into_iter()
         .flat_map(sources)
         .filter(|source| !source.text.starts_with("//! "))
@@ -441,7 +450,7 @@ fn every_file_says_what_it_is() {
 
 #[test]
 fn long_files_are_reported() {
-    for source in ["src", "crates", "tests"].into_iter().flat_map(sources) {
+    for source in RUST_FOLDERS.into_iter().flat_map(sources) {
         let lines = source.text.lines().count();
         if lines > LONG_FILE {
             println!("{} has {lines} lines; above {LONG_FILE} it may want to be two files", source.path);
@@ -474,7 +483,7 @@ fn long_lines(markdown: &str) -> Vec<usize> {
 fn lines_of_markdown_end_at_their_columns() {
     // Not all folders: some hold what was built, or the data of nodes that run.
     let mut manuals: Vec<_> =
-        ["benches", "crates", "docs"].into_iter().flat_map(|folder| files(folder, "md")).collect();
+        ["benches", "crates", "docs", "proof"].into_iter().flat_map(|folder| files(folder, "md")).collect();
     for entry in fs::read_dir(root()).expect("the repository can be listed") {
         let path = entry.expect("the repository can be listed").path();
         if has_extension(&path, "md") {

@@ -8,7 +8,7 @@
 #![expect(dead_code, unused_imports, reason = "the server uses more of these files than the targets do")]
 
 /// Files that only know each other, and Openraft.
-#[path = "../../src"]
+#[path = "../../../src"]
 mod server {
     pub mod access;
     pub mod codec;
@@ -20,13 +20,13 @@ mod server {
 }
 
 /// How log ids, votes, memberships and entries are written.
-#[path = "../../src/store"]
+#[path = "../../../src/store"]
 pub mod store {
     pub mod log_codec;
 }
 
 /// The messages between peers.
-#[path = "../../src/openraft_network"]
+#[path = "../../../src/openraft_network"]
 pub mod openraft_network {
     use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
@@ -58,7 +58,7 @@ pub mod openraft_network {
 }
 
 /// The rules for requests.
-#[path = "../../src/service"]
+#[path = "../../../src/service"]
 pub mod service {
     mod check;
     mod credentials;
@@ -87,7 +87,7 @@ pub mod service {
 }
 
 /// etcd's messages to requests of ours, and outcomes back.
-#[path = "../../src/etcd_api"]
+#[path = "../../../src/etcd_api"]
 pub mod etcd_api {
     mod refusals;
 
@@ -122,7 +122,7 @@ pub mod etcd_api {
 }
 
 /// The names in certificates.
-#[path = "../../crates/tls/src"]
+#[path = "../../../crates/tls/src"]
 pub mod tls {
     mod verify;
 

@@ -8,8 +8,8 @@ use kvorum_jwt::{Jwt, has_form};
 use libfuzzer_sys::fuzz_target;
 
 /// The key, and the one token that is known to be signed with it.
-const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/jwt/tests/rsa.pem");
-const SIGNED: &str = include_str!("../../crates/jwt/tests/token.txt");
+const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/jwt/tests/rsa.pem");
+const SIGNED: &str = include_str!("../../../crates/jwt/tests/token.txt");
 
 static PAIR: LazyLock<Jwt> = LazyLock::new(|| signer("RS256"));
 /// The same file as a secret, which any text may be.

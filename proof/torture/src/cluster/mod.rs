@@ -11,7 +11,7 @@ mod dump;
 mod error;
 mod form;
 mod http;
-#[path = "../../../torture-preload/src/layout.rs"]
+#[path = "../../../preload/src/layout.rs"]
 mod layout;
 mod links;
 mod node;

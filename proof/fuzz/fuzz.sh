@@ -4,11 +4,11 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-Usage: fuzz/fuzz.sh [--seconds N] [TARGET...]
+Usage: proof/fuzz/fuzz.sh [--seconds N] [TARGET...]
 
 Builds the targets and runs each for N seconds of one core [default: 60], or only
-those named. What was learnt stays in fuzz/corpus and is where the next run begins.
-An input that fails is left in fuzz/artifacts, and the script goes on and fails.
+those named. What was learnt stays in proof/fuzz/corpus and is where the next run begins.
+An input that fails is left in proof/fuzz/artifacts, and the script goes on and fails.
 TEXT
 }
 
