@@ -153,7 +153,7 @@ quick() {
     # Clap finds contradictions among options only by its assertions.
     local folder package setting settings=(--config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true})
     # The file of proof/preload has no hash in its name, so there is room for one build of it.
-    for folder in "$ROOT"/crates/* "$ROOT"/proof/{bench,conformance,scripted,torture} ''; do
+    for folder in "$ROOT"/crates/* "$ROOT"/proof/{bench,conformance,rig,scripted,torture} ''; do
         package=kvorum${folder:+-${folder##*/}}
         for setting in opt-level=0 incremental=true codegen-units=256; do
             settings+=(--config "profile.release.package.$package.$setting")

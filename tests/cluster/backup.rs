@@ -10,19 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::cli::Cli;
 use crate::support::cluster::Builder;
-use crate::support::load::{Acknowledged, Load};
-
-/// A megabyte that no compression makes smaller.
-fn noise() -> Vec<u8> {
-    let mut state = 1_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    };
-    (0..125_000).flat_map(|_| next().to_le_bytes()).collect()
-}
+use crate::support::load::{Acknowledged, Load, noise};
 
 /// Compares a backup with writes, each of which has made a key of its own.
 fn compare(backup: &Path, acknowledged: &BTreeMap<String, Acknowledged>) {
@@ -70,7 +58,7 @@ async fn a_node_that_is_killed_while_it_sends_keeps_nothing_of_the_backup() {
     let mut cluster = Builder::new().form(1).await;
     // More than any socket holds.
     for number in 0..40 {
-        cluster.http.put(cluster.addr(1), &format!("noise-{number}"), noise()).await.ok();
+        cluster.http.put(cluster.addr(1), &format!("noise-{number}"), noise(1)).await.ok();
     }
     let snapshots = cluster.nodes[&1].data_dir().join("snapshots");
     let copies = || {

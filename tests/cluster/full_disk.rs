@@ -12,6 +12,7 @@ use crate::support::cluster::{Builder, TestCluster};
 use crate::support::disk::SmallDisk;
 use crate::support::eventually;
 use crate::support::http::Answer;
+use crate::support::load::noise;
 
 const MIB: u64 = 1 << 20;
 /// Clients that write at once.
@@ -29,18 +30,6 @@ fn can_mount() -> bool {
             false
         }
     }
-}
-
-/// A megabyte that no compression makes smaller.
-fn noise(seed: u64) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    };
-    (0..125_000).flat_map(|_| next().to_le_bytes()).collect()
 }
 
 async fn put(cluster: &TestCluster, number: u64) -> Answer {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
 use tokio::task::JoinHandle;
 
 use super::http::Http;
@@ -100,4 +101,10 @@ async fn write(
         }
     }
     acknowledged
+}
+
+/// A megabyte that no compression makes smaller.
+pub(crate) fn noise(seed: u64) -> Vec<u8> {
+    let mut dice = Dice::new(seed);
+    (0..125_000).flat_map(|_| dice.next().to_le_bytes()).collect()
 }

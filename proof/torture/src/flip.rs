@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use kvorum_rig::dice::Dice;
+
 use crate::cluster::HarnessError;
-use crate::dice::Dice;
 
 /// The last bytes of a write-ahead log that certainly belong to what was written last.
 const LAST: u64 = 12;

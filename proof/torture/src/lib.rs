@@ -10,7 +10,6 @@
 pub mod check;
 pub mod cluster;
 pub mod dial;
-pub mod dice;
 pub mod fault;
 pub mod flip;
 pub mod history;
@@ -22,3 +21,6 @@ pub mod rot;
 pub mod run;
 pub mod timeline;
 pub mod workload;
+
+// Whoever drives the workloads hands them dice.
+pub use kvorum_rig::dice;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
-use kvorum_torture::dice::Dice;
+use kvorum_rig::dice::Dice;
 use kvorum_torture::fault::{Fault, UnknownFault};
 use kvorum_torture::ledger;
 use kvorum_torture::rot::{Account, Series, SeriesError};

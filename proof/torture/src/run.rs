@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
 use serde::{Deserialize, Serialize};
 
 use crate::check;
 use crate::cluster::{Cluster, HarnessError, IMAGE_BYTES, Settings, image_disks_work};
-use crate::dice::Dice;
 use crate::fault::{Company, Fault, Nemesis, SafeRevision};
 use crate::history::{History, Nanos, NodeState, Outcome};
 use crate::ledger::{Entry, Restored};

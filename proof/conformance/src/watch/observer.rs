@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
+use kvorum_rig::dice::Dice;
 use pb::kv_client::KvClient;
 use pb::request_op::Request;
 use pb::watch_client::WatchClient;
@@ -26,7 +27,7 @@ use crate::server::{ServerError, address};
 use crate::step::Keys;
 
 /// How many keys are written.
-const KEYS: u64 = 12;
+const KEYS: usize = 12;
 
 /// Before another try at a node that failed.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -95,24 +96,6 @@ impl fmt::Display for Report {
     }
 }
 
-/// Small numbers that follow from a seed.
-struct Choices(u64);
-
-impl Choices {
-    fn new(seed: u64, stream: u64) -> Self {
-        Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ stream.wrapping_mul(0xD1B5_4A32_D192_ED03))
-    }
-
-    /// A number below the bound.
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (mixed ^ (mixed >> 31)) % bound
-    }
-}
-
 /// The nodes, with one channel to each; a channel connects anew by itself.
 #[derive(Clone)]
 struct Nodes {
@@ -142,7 +125,7 @@ impl Nodes {
         KvClient::new(self.channel(at))
     }
 
-    fn key(&self, number: u64) -> Bytes {
+    fn key(&self, number: usize) -> Bytes {
         [&self.prefix[..], format!("k{number:02}").as_bytes()].concat().into()
     }
 
@@ -161,10 +144,11 @@ impl Nodes {
 pub async fn observe(plan: &Plan) -> Result<Report, ServerError> {
     let nodes = Nodes::new(plan)?;
     let base = sweep(&nodes, plan).await?;
+    let mut dice = Dice::new(plan.seed);
     let (goal, reached) = watch::channel(None);
     let watchers: Vec<_> = (0..plan.watchers)
         .map(|number| {
-            let watcher = choose_watcher(&nodes, plan, number, base);
+            let watcher = choose_watcher(&nodes, &mut dice, number, base);
             tokio::spawn(follow(nodes.clone(), plan.clone(), watcher, number, reached.clone()))
         })
         .collect();
@@ -172,7 +156,7 @@ pub async fn observe(plan: &Plan) -> Result<Report, ServerError> {
     let writes = Arc::new(Mutex::new(Vec::new()));
     let end = Instant::now() + plan.duration;
     let tasks: Vec<_> = (0..plan.writers)
-        .map(|number| tokio::spawn(write(nodes.clone(), plan.seed, number, end, writes.clone())))
+        .map(|number| tokio::spawn(write(nodes.clone(), dice.fork(), number, end, writes.clone())))
         .collect();
     for writer in tasks {
         writer.await.expect("a writer does not panic");
@@ -268,18 +252,17 @@ async fn commit(
 }
 
 /// Writes until the end, going on with another node when one fails.
-async fn write(nodes: Nodes, seed: u64, number: usize, end: Instant, writes: Arc<Mutex<Vec<Write>>>) {
-    let mut choices = Choices::new(seed, 1000 + number as u64);
+async fn write(nodes: Nodes, mut dice: Dice, number: usize, end: Instant, writes: Arc<Mutex<Vec<Write>>>) {
     let mut at = number;
     let mut count = 0_u64;
     while Instant::now() < end {
-        let first = choices.below(KEYS);
+        let first = dice.below(KEYS);
         // Mostly one key, sometimes several in one revision.
-        let several = if choices.below(4) == 0 { 2 + choices.below(3) } else { 1 };
+        let several = if dice.chance(25) { 2 + dice.below(3) } else { 1 };
         let changes: Vec<_> = (0..several)
             .map(|offset| {
                 count += 1;
-                let value = (choices.below(5) > 0).then(|| Bytes::from(format!("{number}-{count}")));
+                let value = dice.chance(80).then(|| Bytes::from(format!("{number}-{count}")));
                 (nodes.key((first + offset) % KEYS), value)
             })
             .collect();
@@ -294,7 +277,7 @@ async fn write(nodes: Nodes, seed: u64, number: usize, end: Instant, writes: Arc
         if failed {
             at += 1;
             sleep(PAUSE).await;
-        } else if choices.below(50) == 0 {
+        } else if dice.chance(2) {
             at += 1;
         }
     }
@@ -321,9 +304,8 @@ async fn write_last(nodes: &Nodes, plan: &Plan, writes: &Arc<Mutex<Vec<Write>>>)
 
 // ---- watchers ----
 
-fn choose_watcher(nodes: &Nodes, plan: &Plan, number: usize, base: i64) -> Watcher {
-    let mut choices = Choices::new(plan.seed, number as u64);
-    let first = choices.below(KEYS);
+fn choose_watcher(nodes: &Nodes, dice: &mut Dice, number: usize, base: i64) -> Watcher {
+    let first = dice.below(KEYS);
     let keys = match number % 3 {
         0 => nodes.all(),
         1 => Keys { key: nodes.key(first), end: Bytes::new() },
@@ -332,8 +314,8 @@ fn choose_watcher(nodes: &Nodes, plan: &Plan, number: usize, base: i64) -> Watch
     Watcher {
         name: format!("watcher {number} of {keys:?}"),
         keys,
-        from: (choices.below(2) == 0).then_some(base + 1),
-        with_previous: choices.below(2) == 0,
+        from: dice.chance(50).then_some(base + 1),
+        with_previous: dice.chance(50),
         messages: Vec::new(),
         until: None,
     }

@@ -12,7 +12,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::dice::Dice;
+use kvorum_rig::dice::Dice;
+
 use crate::history::Nanos;
 
 /// A state of a register: a number for each value.

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::nemesis::Company;
 use super::plan::{Act, End, Plan, Rank};
 use crate::cluster::{CLIENTS, Cluster, Counts, DiskFaults, HarnessError, Link, Node, RuleId, Way, WhenFull};
-use crate::dice::Dice;
 use crate::flip::flip;
 use crate::history::{Nanos, NodeId};
 use crate::timeline::Mishap;

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
+
 use super::Fault;
 use super::act::Ongoing;
 use super::draw;
 use super::plan::{Act, Plan};
 use crate::cluster::{Cluster, HarnessError};
-use crate::dice::Dice;
 use crate::history::NodeId;
 use crate::timeline::Mishap;
 use crate::workload::demands::Demand;

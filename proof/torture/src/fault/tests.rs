@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
+
 use super::nemesis::{Round, draw_round};
 use super::plan::{Act, Plan};
 use super::{Fault, Nemesis, draw};
 use crate::cluster::Cluster;
-use crate::dice::Dice;
 
 #[test]
 fn each_fault_has_a_name_of_its_own() {

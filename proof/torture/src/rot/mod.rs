@@ -17,13 +17,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
+
 pub use self::series::{Series, SeriesError};
 
 use self::play::{Play, Rest};
 use self::script::Script;
 use crate::check::{self, Verdict};
 use crate::cluster::{Cluster, HarnessError, Settings, kill_leftovers};
-use crate::dice::Dice;
 use crate::history::History;
 use crate::record::Clock;
 use crate::restores::Restorer;

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::dice::Dice;
 use tokio::task::JoinHandle;
 
 use super::script::{During, Event, Hit, Script};
 use super::unreadable::unreadable;
 use super::{Account, rescue};
 use crate::cluster::{Cluster, HarnessError, Node, Way, read_records};
-use crate::dice::Dice;
 use crate::flip::flip;
 use crate::history::{Moment, NodeId, NodeState, RestoredState};
 use crate::restores;

@@ -5,7 +5,8 @@
 
 use std::fmt;
 
-use crate::dice::Dice;
+use kvorum_rig::dice::Dice;
+
 use crate::flip::Place;
 
 /// Ranks of the nodes. One bit flips on the first, in runs of the other kind another one on the second.

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
+
 use super::locks;
 use super::registers::{Memory, Registers};
 use super::session::{Session, Shared};
 use super::txns::{self, Books};
 use super::wire::Wire;
 use super::{Recorded, Weights};
-use crate::dice::Dice;
 
 /// All clients of a run, who share keys.
 #[derive(Debug)]

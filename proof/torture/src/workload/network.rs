@@ -8,6 +8,7 @@ use hyper::Method;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_etcd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use kvorum_etcd_proto::{authpb, etcdserverpb as pb};
+use kvorum_rig::dice::Dice;
 use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
 use serde_json::{Value, json};
@@ -25,7 +26,6 @@ use super::users::{Badge, User};
 use super::watch::{self, Wish};
 use super::wire::{Granted, Renewal, Wire};
 use super::{Endpoint, judge, over_grpc};
-use crate::dice::Dice;
 use crate::history::{Call, NodeId, Outcome, Way};
 
 /// See [`Network::repeats`].

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use kvorum_rig::dice::Dice;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::session::{Session, Shared};
 use super::wire::Wire;
 use super::{Endpoint, Recorded};
-use crate::dice::Dice;
 use crate::history::{Call, Compare, Nanos, Operation, Outcome, Step, StepResult, keys};
 
 /// Keys of a round; few, so that guests and host meet.

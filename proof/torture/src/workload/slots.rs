@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::dice::Dice;
+use kvorum_rig::dice::Dice;
 
 /// A number of slots, each of which is one key after another.
 #[derive(Debug)]

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use kvorum_rig::dice::Dice;
+
 use super::Recorded;
 use super::network::Network;
 use super::session::{Session, Shared};
-use crate::dice::Dice;
 use crate::history::{Call, Outcome, Step, keys};
 
 /// Lengths of values: most are short, and some are so long that nodes store them apart from their keys.

@@ -6,8 +6,9 @@
 use std::future::Future;
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
+
 use super::Endpoint;
-use crate::dice::Dice;
 use crate::history::{Call, Outcome, Way};
 
 /// The answer to a keep-alive.

@@ -1,5 +1,6 @@
 //! Random true histories with one random lie: none may pass.
 
+use kvorum_rig::dice::Dice;
 use proptest::prelude::*;
 
 use super::check;
@@ -10,7 +11,6 @@ use super::mutators::{
     wrong_total,
 };
 use super::simulated::simulate;
-use crate::dice::Dice;
 use crate::history::History;
 
 /// Tells a lie, or says that the history has no place for it.

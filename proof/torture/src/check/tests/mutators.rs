@@ -1,9 +1,10 @@
 //! Ways to lie in a true history, each at a random place; nothing if there is no place for
 //! it. The history that they leave behind can't be true.
 
+use kvorum_rig::dice::Dice;
+
 use super::super::answer::{Answer, step_key};
 use super::super::truth::events_of;
-use crate::dice::Dice;
 use crate::history::{
     Call, Compare, Event, History, Operation, Outcome, Record, Step, StepResult, WatchNote,
 };

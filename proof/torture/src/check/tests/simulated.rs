@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
+use kvorum_rig::dice::Dice;
 use proptest::prelude::*;
 
 use super::model::{
@@ -12,7 +13,6 @@ use super::model::{
     unknown,
 };
 use super::{assert_sound, check};
-use crate::dice::Dice;
 use crate::history::{
     Call, Compare, Event, History, Holding, Nanos, Outcome, Record, StepResult, WatchLog, WatchNote, Way,
 };

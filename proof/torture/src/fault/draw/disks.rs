@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
+
 use super::{Draft, millis};
 use crate::cluster::{ArchiveTrouble, DiskFaults, Folders, IMAGE_BYTES, Journal, WhenFull};
-use crate::dice::Dice;
 use crate::fault::plan::Act;
 use crate::workload::demands::Demand;
 

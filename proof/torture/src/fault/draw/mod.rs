@@ -11,9 +11,10 @@ mod processes;
 
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
+
 use super::Fault;
 use super::plan::{Act, Plan, Step};
-use crate::dice::Dice;
 use crate::workload::demands::Demand;
 
 /// Draws a plan of a fault for a cluster of so many nodes.

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use hyper::Method;
+use kvorum_rig::dice::Dice;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Findings, Scene};
-use crate::dice::Dice;
 use crate::history::{Call, Nanos, Operation, Outcome, Step, WatchNote, Way, keys};
 use crate::workload::http::{Link, Question};
 use crate::workload::network::Network;

@@ -18,6 +18,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
 use tokio::time::Instant;
 
 use super::network::Network;
@@ -25,7 +26,6 @@ use super::rights::entertain;
 use super::session::{Session, Shared};
 use super::users::User;
 use super::{Endpoint, Recorded};
-use crate::dice::Dice;
 
 /// How long what is promised may take on a busy machine, where no time is promised.
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use kvorum_rig::dice::Dice;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 pub(super) use self::stream::Wish;
@@ -18,7 +19,6 @@ use self::stream::{Stream, Told};
 use super::Endpoint;
 use super::session::{Phase, Shared};
 use super::users::User;
-use crate::dice::Dice;
 use crate::history::{NodeId, WatchLog, WatchNote, Way, keys};
 
 /// How often a stream is asked how far it is.

@@ -1,0 +1,5 @@
+//! The rig that the torture, the simulation, the comparison with etcd and the tests of real nodes share.
+//!
+//! It knows nodes only from outside, and nothing of the run that it is part of.
+
+pub mod dice;
