@@ -2,4 +2,10 @@
 //!
 //! It knows nodes only from outside, and nothing of the run that it is part of.
 
+pub mod dial;
 pub mod dice;
+pub mod links;
+pub mod proxy;
+
+/// The id of a node.
+pub type NodeId = u64;

@@ -9,7 +9,6 @@
 
 pub mod check;
 pub mod cluster;
-pub mod dial;
 pub mod fault;
 pub mod flip;
 pub mod history;

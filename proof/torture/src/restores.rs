@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::join_all;
+use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
 use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, HarnessError, Http, read_records};
-use crate::dial::Dialer;
 use crate::history::{Moment, Nanos, Record, RestoredState};
 use crate::record::Clock;
 

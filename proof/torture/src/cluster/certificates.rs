@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use kvorum_certs::{Authority, Certified, Role, Subject};
 use kvorum_client_tls::Tls;
+use kvorum_rig::dial::Dialer;
+use kvorum_rig::links::CLIENTS;
 
 use super::error::HarnessError;
-use super::links::CLIENTS;
-use crate::dial::Dialer;
 use crate::history::NodeId;
 
 /// Longer than any run, whatever is done to clocks.

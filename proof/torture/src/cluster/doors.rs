@@ -1,9 +1,10 @@
 //! The ports of a node, and the proxies through which it is called.
 
+use kvorum_rig::links::Links;
+use kvorum_rig::proxy::{Callers, Proxy};
+
 use super::error::HarnessError;
-use super::links::Links;
 use super::ports::Ports;
-use super::proxy::{Callers, Proxy};
 use crate::history::NodeId;
 
 /// The ports at which a node listens, and those at which it is called.

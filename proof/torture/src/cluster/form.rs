@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum_rig::links::Links;
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::certificates::Certificates;
 use super::error::HarnessError;
 use super::http::Http;
-use super::links::Links;
 use super::node::{self, Node};
 use super::ports::Ports;
 use super::settings::Settings;

@@ -9,9 +9,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use kvorum_rig::dial::{Connector, Dialer, Protocol};
 use serde::de::DeserializeOwned;
-
-use crate::dial::{Connector, Dialer, Protocol};
 
 /// How long connections are kept that nobody uses.
 const IDLE: Duration = Duration::from_secs(5);

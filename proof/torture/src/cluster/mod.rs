@@ -13,10 +13,8 @@ mod form;
 mod http;
 #[path = "../../../preload/src/layout.rs"]
 mod layout;
-mod links;
 mod node;
 mod ports;
-mod proxy;
 mod replace;
 mod settings;
 mod status;
@@ -29,6 +27,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kvorum_rig::dial::Dialer;
+use kvorum_rig::links::{CLIENTS, Links};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -37,11 +37,9 @@ pub use self::disk::{Disk, image_disks_work, unmount_leftovers};
 pub(crate) use self::dump::read_records;
 pub use self::error::HarnessError;
 pub(crate) use self::http::Http;
-pub use self::links::{CLIENTS, Effect, Link, Links, RuleId, between};
 pub(crate) use self::node::kill_leftovers;
 pub use self::node::{Node, WhenFull};
 pub use self::ports::Ports;
-pub use self::proxy::{Callers, Proxy};
 pub(crate) use self::replace::Way;
 pub use self::settings::{IMAGE_BYTES, Settings};
 pub use self::status::Status;
@@ -51,7 +49,6 @@ pub(crate) use self::system::most_files;
 use self::certificates::Certificates;
 use self::node::End;
 use self::replace::Replacement;
-use crate::dial::Dialer;
 use crate::history::{Nanos, NodeId};
 
 /// How often the cluster is looked after while something is waited for.

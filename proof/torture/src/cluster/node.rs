@@ -15,6 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use kvorum_rig::links::Links;
+use kvorum_rig::proxy::address_of;
+
 pub(crate) use self::end::End;
 pub use self::faults::WhenFull;
 use super::Endpoint;
@@ -23,9 +26,7 @@ use super::disk::Disk;
 use super::doors::Doors;
 use super::error::HarnessError;
 use super::layout;
-use super::links::Links;
 use super::ports::Ports;
-use super::proxy::address_of;
 use super::settings::Settings;
 use super::system::{self, Journal, Signal};
 use crate::history::NodeId;

@@ -4,5 +4,4 @@ mod certificates;
 mod control;
 mod disk;
 mod node;
-mod proxy;
 mod status;

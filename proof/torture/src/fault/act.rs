@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use kvorum_rig::dice::Dice;
+use kvorum_rig::links::{CLIENTS, Link, RuleId};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::nemesis::Company;
 use super::plan::{Act, End, Plan, Rank};
-use crate::cluster::{CLIENTS, Cluster, Counts, DiskFaults, HarnessError, Link, Node, RuleId, Way, WhenFull};
+use crate::cluster::{Cluster, Counts, DiskFaults, HarnessError, Node, Way, WhenFull};
 use crate::flip::flip;
 use crate::history::{Nanos, NodeId};
 use crate::timeline::Mishap;

@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
+use kvorum_rig::links::Effect;
+
 use super::Fault;
-use crate::cluster::{DiskFaults, Effect, Journal, WhenFull};
+use crate::cluster::{DiskFaults, Journal, WhenFull};
 use crate::flip::Place;
 use crate::workload::demands::Demand;
 

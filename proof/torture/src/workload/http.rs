@@ -12,10 +12,9 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
 use serde_json::Value;
 use tokio::time::timeout;
-
-use crate::dial::{CONNECT, Dialer, Protocol};
 
 /// No answer of these workloads comes near this.
 const LARGEST: usize = 32 << 20;

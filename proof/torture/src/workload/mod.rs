@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
 use tokio::task::JoinHandle;
 
@@ -38,7 +39,6 @@ pub use self::stock::stock;
 pub use self::users::User;
 pub use self::wire::{Granted, Renewal, Wire};
 pub use crate::cluster::Endpoint;
-use crate::dial::Dialer;
 use crate::history::{History, Holding, NodeState, Operation, Outcome, WatchLog, WatchNote, Way};
 use crate::record::Clock;
 

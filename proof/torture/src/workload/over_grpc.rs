@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
+use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
 use kvorum_rig::dice::Dice;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
@@ -19,7 +20,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::judge;
 use super::users::Badge;
-use crate::dial::{CONNECT, Dialer, Protocol};
 use crate::history::{Call, Compare, Outcome, Record, Step, StepResult};
 
 /// After which silence a connection is asked whether it still stands.

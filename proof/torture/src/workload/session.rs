@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -15,7 +16,6 @@ use super::rights::{Change, Changed, Host};
 use super::users::User;
 use super::wire::{Granted, Renewal, Wire};
 use super::{Endpoint, judge};
-use crate::dial::Dialer;
 use crate::history::{Call, Nanos, NodeId, Operation, Outcome};
 use crate::record::Clock;
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use kvorum_certs::{Facts, Purpose};
+use kvorum_rig::links::CLIENTS;
 
-use crate::cluster::CLIENTS;
 use crate::cluster::certificates::Certificates;
 
 #[test]

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::links::Links;
 use tempfile::TempDir;
 
-use crate::cluster::links::Links;
 use crate::cluster::node::{End, Node};
 use crate::cluster::ports::Ports;
 use crate::cluster::{DiskFaults, Folders, Settings, WhenFull};

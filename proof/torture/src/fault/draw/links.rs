@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use kvorum_rig::links::Effect;
+
 use super::{Draft, millis};
-use crate::cluster::Effect;
 use crate::fault::plan::{Act, End, Rank};
 use crate::workload::demands::Demand;
 

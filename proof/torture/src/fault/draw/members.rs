@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use kvorum_rig::links::Effect;
+
 use super::{Draft, links, millis};
-use crate::cluster::Effect;
 use crate::fault::plan::Act;
 use crate::flip::Place;
 use crate::workload::demands::Demand;

@@ -17,6 +17,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_etcd_proto::etcdserverpb as pb;
+use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -26,7 +27,6 @@ use tonic::codegen::Service;
 use tonic::{Code, Status};
 
 use super::{Findings, Scene};
-use crate::dial::{CONNECT, Dialer, Protocol};
 use crate::history::{Call, Operation, Outcome, Step, StepResult, Way, keys};
 use crate::workload::session::Shared;
 use crate::workload::users::{Badge, User};

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use kvorum_rig::dial::{CONNECT, Dialer, Protocol, Stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Demand, Findings, Scene};
 use crate::cluster::most_files;
-use crate::dial::{CONNECT, Dialer, Protocol, Stream};
 
 /// One question, so that the connection is one that has served somebody.
 const QUESTION: &[u8] = b"GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n";

@@ -8,6 +8,7 @@ use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::body::Incoming;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
+use kvorum_rig::dial::Dialer;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::sse::{Message, Parser};
-use crate::dial::Dialer;
 use crate::history::{Event, Way};
 use crate::workload::Endpoint;
 use crate::workload::http::{self, Question, StreamRefused};

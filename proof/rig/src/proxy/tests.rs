@@ -1,14 +1,14 @@
 //! Proxies between a sender and a receiver of bytes.
 
-use std::sync::{LazyLock, Mutex};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::proxy::address_of;
-use crate::cluster::{CLIENTS, Callers, Effect, Links, Ports, Proxy, between};
+use super::{Callers, Proxy, address_of};
+use crate::links::{CLIENTS, Effect, Links, between};
 
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Longer than anything takes on a link that is whole.
@@ -41,8 +41,11 @@ async fn connect(callers: Callers, first: &[u8]) -> Ends {
 /// Not of the range for outgoing connections: whoever dials a port of it before somebody
 /// listens there may reach itself.
 fn free_address() -> String {
-    static PORTS: LazyLock<Mutex<Ports>> = LazyLock::new(|| Mutex::new(Ports::new(20_000..27_000)));
-    PORTS.lock().unwrap().address().unwrap()
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let next =
+        || 20_000 + (std::process::id().wrapping_mul(331) + NEXT.fetch_add(1, Ordering::Relaxed)) % 7_000;
+    let mut addresses = (0..7_000).map(|_| format!("127.0.0.1:{}", next()));
+    addresses.find(|address| std::net::TcpListener::bind(address).is_ok()).expect("a port is free")
 }
 
 async fn dial(address: &str) -> TcpStream {

@@ -19,14 +19,14 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::codegen::Service;
+use tower_service::Service;
 
 /// How long a client lets a connection take to be made.
-pub(crate) const CONNECT: Duration = Duration::from_secs(1);
+pub const CONNECT: Duration = Duration::from_secs(1);
 
 /// The protocol that is spoken on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub enum Protocol {
     /// HTTP/1.1.
     Http1,
     /// HTTP/2.
@@ -44,12 +44,12 @@ impl Protocol {
 }
 
 /// Both directions of a connection, whatever carries them.
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// A connection.
-pub(crate) type Stream = Box<dyn Duplex>;
+pub type Stream = Box<dyn Duplex>;
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
@@ -77,12 +77,12 @@ impl Dialer {
     }
 
     /// The way of those who still have that certificate.
-    pub(crate) fn former(&self) -> Option<Self> {
+    pub fn former(&self) -> Option<Self> {
         self.former.clone().map(Self::secured)
     }
 
     /// Connects to `HOST:PORT`.
-    pub(crate) async fn connect(&self, addr: &str, protocol: Protocol) -> io::Result<Stream> {
+    pub async fn connect(&self, addr: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
         match &self.tls {
@@ -92,7 +92,7 @@ impl Dialer {
     }
 
     /// The certificate that the node at `HOST:PORT` shows now; `None` if it shows none or does not answer.
-    pub(crate) async fn certificate(&self, addr: &str) -> Option<Vec<u8>> {
+    pub async fn certificate(&self, addr: &str) -> Option<Vec<u8>> {
         let tls = self.tls.as_ref()?;
         let looking = async {
             let stream = TcpStream::connect(addr).await?;
@@ -104,7 +104,7 @@ impl Dialer {
     }
 
     /// The same way for a library's client, whose connections may take `limit` each.
-    pub(crate) fn connector(&self, protocol: Protocol, limit: Duration) -> Connector {
+    pub fn connector(&self, protocol: Protocol, limit: Duration) -> Connector {
         Connector { dialer: self.clone(), protocol, limit }
     }
 }
@@ -123,7 +123,7 @@ async fn shake_hands(
 
 /// Makes the connections of a library's client.
 #[derive(Debug, Clone)]
-pub(crate) struct Connector {
+pub struct Connector {
     dialer: Dialer,
     protocol: Protocol,
     limit: Duration,

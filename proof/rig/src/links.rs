@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::history::NodeId;
+use crate::NodeId;
 
 /// The sender or receiver that stands for all clients.
 pub const CLIENTS: NodeId = 0;

@@ -10,21 +10,24 @@
 //! A proxy listens only while its node runs, so that a node that is down refuses
 //! connections through it too.
 
+#[cfg(test)]
+mod tests;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use kvorum_rig::dice::Dice;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::links::{CLIENTS, Link, Links};
-use crate::history::NodeId;
+use crate::NodeId;
+use crate::dice::Dice;
+use crate::links::{CLIENTS, Link, Links};
 
 /// A head longer than this is no peer's.
 const MAX_HEAD_BYTES: usize = 16 << 10;
@@ -247,7 +250,7 @@ impl Front {
 }
 
 /// The address from which a node calls others.
-pub(super) fn address_of(node: NodeId) -> Ipv4Addr {
+pub fn address_of(node: NodeId) -> Ipv4Addr {
     Ipv4Addr::from(NODES | (node as u32 & 0xffff))
 }
 
