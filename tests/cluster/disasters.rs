@@ -60,7 +60,7 @@ async fn a_node_that_lost_its_disk_gets_everything_back_and_helps_to_replace_a_d
     let load = Load::start_with(&cluster.http, &cluster.addrs(), 2..4);
     load.progress(20).await;
     cluster.node(3).kill();
-    cluster.place_node(4).await;
+    cluster.place_node(4);
     operator.follow("dead-node", &mut cluster, 1).await;
     load.progress(20).await;
     acknowledged.append(&mut load.stop().await);
@@ -78,7 +78,7 @@ async fn the_last_node_of_a_lost_majority_goes_on_and_the_others_are_strangers_t
         cluster.node(id).kill();
     }
     for id in [4, 5] {
-        cluster.place_node(id).await;
+        cluster.place_node(id);
     }
     operator.follow("lost-majority", &mut cluster, 3).await;
     let backup = kvorum_backup::read_header(Path::new(&operator.path("before.backup"))).unwrap();
@@ -250,7 +250,7 @@ async fn nodes_whose_certificates_have_ended_go_on_with_new_ones_without_a_resta
             fs::copy(format!("{folder}/{file}"), format!("{place}/{file}")).unwrap();
         }
         operator.read_as(&format!("10.0.0.{id}:/etc/kvorum/"), &format!("{place}/"));
-        cluster.place_node(id).await;
+        cluster.place_node(id);
         let options = cluster.node(id).options_mut();
         options.cert_file = Some(format!("{place}/kv{id}.crt").into());
         options.key_file = Some(format!("{place}/kv{id}.key").into());

@@ -242,9 +242,7 @@ async fn a_deposed_leader_does_not_confirm_a_read_by_old_answers() {
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
         let load = Load::start(&[cluster.addr(leader).to_owned()], 8);
         load.progress(100).await;
-        for other in &others {
-            cluster.links.cut(*other, leader);
-        }
+        let cuts: Vec<_> = others.iter().map(|other| cluster.links.cut(*other, leader)).collect();
         // Long enough for entries to reach the followers and not to be committed.
         tokio::time::sleep(Duration::from_millis(30)).await;
         cluster.node(leader).pause();
@@ -269,9 +267,9 @@ async fn a_deposed_leader_does_not_confirm_a_read_by_old_answers() {
             (cluster.addr(leader).to_owned(), format!("/v1/kv/{key}?consistency=linearizable"));
         let reading = tokio::spawn(async move { http.send("GET", &addr, &path, &[], "").await });
         cluster.node(leader).resume();
-        for other in &others {
+        for cut in cuts {
             tokio::time::sleep(Duration::from_millis(5)).await;
-            cluster.links.mend(*other, leader);
+            cluster.links.mend(cut);
         }
         if let Ok(answer) = reading.await.unwrap()
             && let Some(seen) = answer.number("x-kvorum-revision")

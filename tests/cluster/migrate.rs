@@ -41,7 +41,7 @@ async fn a_new_cluster_goes_on_with_the_revisions_the_history_and_the_leases_of_
     let saved: Value = serde_json::from_str(&saved).unwrap();
     assert_eq!(saved["revision"], old.settle().await.revision);
     let mut new = with_grpc().beside_another().start(0).await;
-    new.place_node(1).await;
+    new.place_node(1);
     let data = new.nodes[&1].data_dir();
     let data = data.to_str().unwrap();
     cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;

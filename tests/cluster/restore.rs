@@ -18,7 +18,7 @@ async fn a_restored_node_that_is_killed_while_it_founds_its_cluster_does_so_at_t
     // The start makes them one after the other.
     for sign in ["log", "log/CURRENT", "operator-token"] {
         let mut cluster = Builder::new().beside_another().start(0).await;
-        cluster.place_node(1).await;
+        cluster.place_node(1);
         let data = cluster.nodes[&1].data_dir();
         cli.ok(&["restore", "--from", file, "--data-dir", data.to_str().unwrap()]).await;
         let sign = data.join(sign);

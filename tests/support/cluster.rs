@@ -9,7 +9,6 @@ use kvorum::config::Options;
 use kvorum::service::{ClusterStatus, Status};
 use serde_json::json;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::disk::SmallDisk;
@@ -114,7 +113,7 @@ impl Builder {
         let mut cluster = TestCluster {
             nodes: BTreeMap::new(),
             http,
-            links: Links::new(),
+            links: Links::default(),
             builder: self,
             disks: BTreeMap::new(),
             root: tempfile::tempdir().unwrap(),
@@ -159,17 +158,16 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     /// Starts one more node with an empty folder.
     pub(crate) async fn add_node(&mut self, id: NodeId) {
-        self.place_node(id).await;
+        self.place_node(id);
         self.node(id).start().await;
     }
 
     /// Gives one more node addresses and an empty folder, and does not start it.
-    pub(crate) async fn place_node(&mut self, id: NodeId) {
+    pub(crate) fn place_node(&mut self, id: NodeId) {
         let dir = self.fresh_dir(id);
         let advertised = if self.builder.with_links {
             let (outer, inner) = (free_addr(), free_addr());
-            let listener = TcpListener::bind(&outer).await.unwrap();
-            self.links.serve(id, listener, inner.clone());
+            self.links.serve(id, outer.clone(), inner.clone());
             Some((inner, outer))
         } else {
             None

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -26,6 +27,8 @@ pub struct Effect {
     /// The same for both ways of the connections that the sender has opened; those that the
     /// receiver has opened go on.
     pub unreachable: bool,
+    /// New connections of the sender wait until that is over; those that are there go on.
+    pub barred: bool,
     /// They take so much longer.
     pub delay: Duration,
     /// They take up to so much longer again.
@@ -45,11 +48,17 @@ impl Effect {
         Self { unreachable: true, ..Self::default() }
     }
 
+    /// The sender makes no new connection to the receiver.
+    pub fn barred() -> Self {
+        Self { barred: true, ..Self::default() }
+    }
+
     fn and(self, other: Self) -> Self {
         let rates = [self.bytes_per_second, other.bytes_per_second];
         Self {
             cut: self.cut || other.cut,
             unreachable: self.unreachable || other.unreachable,
+            barred: self.barred || other.barred,
             delay: self.delay + other.delay,
             jitter: self.jitter + other.jitter,
             bytes_per_second: rates.into_iter().flatten().min(),
@@ -65,6 +74,7 @@ pub struct RuleId(u64);
 struct Weather {
     next_rule: u64,
     rules: BTreeMap<RuleId, (BTreeSet<Link>, Effect)>,
+    /// How often the connections were broken that were opened over a link.
     resets: BTreeMap<Link, u64>,
 }
 
@@ -79,6 +89,7 @@ impl Weather {
 #[derive(Debug, Clone, Default)]
 pub struct Links {
     weather: Arc<watch::Sender<Weather>>,
+    connections: Arc<AtomicU64>,
 }
 
 impl Links {
@@ -108,6 +119,11 @@ impl Links {
 
     /// Breaks all connections that pass over one of the links, with a reset.
     pub fn reset(&self, links: impl IntoIterator<Item = Link>) {
+        self.reset_opened(links.into_iter().flat_map(|(from, to)| [(from, to), (to, from)]));
+    }
+
+    /// Breaks only the connections that the sender of one of the links has opened.
+    pub fn reset_opened(&self, links: impl IntoIterator<Item = Link>) {
         self.weather.send_modify(|weather| {
             for link in links {
                 *weather.resets.entry(link).or_default() += 1;
@@ -120,46 +136,37 @@ impl Links {
         self.weather.borrow().effect(link)
     }
 
+    /// How many connections came to the proxies so far.
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Counts a connection, and gives it a number.
+    pub(crate) fn count_connection(&self) -> u64 {
+        self.connections.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Waits until a new connection may be opened over a link.
+    pub(crate) async fn admitted(&self, link: Link) {
+        let admits = |effect: Effect| !(effect.cut || effect.unreachable || effect.barred);
+        self.until(|weather| admits(weather.effect(link))).await;
+    }
+
     /// Waits until bytes may pass over a link, on a connection that was opened over `opened`.
     pub(crate) async fn passable(&self, link: Link, opened: Link) {
-        let mut weather = self.weather.subscribe();
+        self.until(|weather| !weather.effect(link).cut && !weather.effect(opened).unreachable).await;
+    }
+
+    /// Waits until the connections that were opened over a link are broken, from this call on.
+    pub(crate) fn broken(&self, opened: Link) -> impl Future<Output = ()> {
+        let resets = move |weather: &Weather| weather.resets.get(&opened).copied();
+        let seen = resets(&self.weather.borrow());
+        self.until(move |weather| resets(weather) != seen)
+    }
+
+    async fn until(&self, holds: impl FnMut(&Weather) -> bool) {
         // The sender lives in `self`, so that it can't be closed.
-        let passes = |weather: &Weather| !weather.effect(link).cut && !weather.effect(opened).unreachable;
-        let _ = weather.wait_for(passes).await;
-    }
-
-    /// Notes how often connections of two nodes were broken, before a connection begins.
-    pub(crate) fn resets(&self, link: Link) -> Resets {
-        let weather = self.weather.subscribe();
-        let seen = resets_of(&weather.borrow(), link);
-        Resets { weather, link, seen }
-    }
-}
-
-fn resets_of(weather: &Weather, (from, to): Link) -> u64 {
-    let of = |link| weather.resets.get(&link).copied().unwrap_or(0);
-    of((from, to)) + of((to, from))
-}
-
-/// Waits for a connection to be broken.
-#[derive(Debug)]
-pub(crate) struct Resets {
-    weather: watch::Receiver<Weather>,
-    link: Link,
-    seen: u64,
-}
-
-impl Resets {
-    /// Waits until connections are broken.
-    ///
-    /// # Cancel safety
-    /// May be dropped and called again.
-    pub(crate) async fn broken(&mut self) {
-        let (link, seen) = (self.link, self.seen);
-        if self.weather.wait_for(|weather| resets_of(weather, link) != seen).await.is_err() {
-            // Nobody is left who could break it.
-            std::future::pending::<()>().await;
-        }
+        let _ = self.weather.subscribe().wait_for(holds).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! The proxy before each port of a node, which lets bytes pass as the links say.
 //!
 //! A connection belongs to one sender for good (nodes keep connections by target): to the node
-//! from whose own address it comes, which the library in its process sees to; without that library,
+//! from whose own address it comes, which the torture's library sees to; without that library,
 //! to the one that the first request names in `x-kvorum-from`; else to the clients. Bytes from
 //! the sender obey the link sender → target, and bytes back the link target → sender.
 //! Bytes on a cut link are held back, as a real partition does, and delivered late, also
@@ -15,7 +15,7 @@ mod tests;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -43,9 +43,6 @@ const PIECES: usize = 64;
 const TRICKLES_PER_SECOND: u64 = 20;
 /// How long to wait before a port that is taken is tried again.
 const BIND_RETRY: Duration = Duration::from_millis(10);
-
-/// Numbers connections, so that each draws delays of its own.
-static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
 /// The callers that use a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,6 +121,8 @@ async fn serve(front: Front, address: String, mut open: watch::Receiver<bool>) {
 
 impl Front {
     async fn carry(&self, mut sender: TcpStream) -> io::Result<()> {
+        // Each connection draws delays of its own.
+        let mut dice = Dice::new(self.links.count_connection());
         sender.set_nodelay(true)?;
         let mut head = BytesMut::new();
         let from = match self.callers {
@@ -145,10 +144,10 @@ impl Front {
             },
         };
         let there = (from, self.target);
-        let mut resets = self.links.resets(there);
+        let mut broken = pin!(self.links.broken(there));
         tokio::select! {
-            () = self.links.passable(there, there) => {}
-            () = resets.broken() => return sender.set_zero_linger(),
+            () = self.links.admitted(there) => {}
+            () = &mut broken => return sender.set_zero_linger(),
         }
         let mut receiver = TcpStream::connect(&self.inner).await?;
         receiver.set_nodelay(true)?;
@@ -160,13 +159,13 @@ impl Front {
             // the other is over.
             let both = async {
                 tokio::join!(
-                    self.pump(head.freeze(), from_sender, to_receiver, (there, there)),
-                    self.pump(Bytes::new(), from_receiver, to_sender, (back, there)),
+                    self.pump(head.freeze(), from_sender, to_receiver, (there, there), dice.fork()),
+                    self.pump(Bytes::new(), from_receiver, to_sender, (back, there), dice.fork()),
                 )
             };
             tokio::select! {
                 _ = both => false,
-                () = resets.broken() => true,
+                () = &mut broken => true,
             }
         };
         if is_broken {
@@ -182,9 +181,10 @@ impl Front {
         from: impl AsyncRead + Unpin,
         to: impl AsyncWrite + Unpin,
         (link, opened): (Link, Link),
+        dice: Dice,
     ) {
         let (pieces, arriving) = mpsc::channel(PIECES);
-        let taken = self.take(first, from, pieces, link);
+        let taken = self.take(first, from, pieces, link, dice);
         let ((), written) = tokio::join!(taken, self.give(arriving, to, (link, opened)));
         // The other way may still go on.
         written.unwrap_or(());
@@ -197,8 +197,8 @@ impl Front {
         mut from: impl AsyncRead + Unpin,
         pieces: mpsc::Sender<Piece>,
         link: Link,
+        mut dice: Dice,
     ) {
-        let mut dice = Dice::new(CONNECTIONS.fetch_add(1, Ordering::Relaxed));
         let mut ready = Instant::now();
         let mut bytes = first;
         loop {

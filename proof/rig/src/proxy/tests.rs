@@ -18,6 +18,7 @@ const SILENCE: Duration = Duration::from_millis(200);
 struct Ends {
     sender: TcpStream,
     receiver: TcpStream,
+    target: TcpListener,
     links: Links,
     /// Breaks the connection when it is dropped.
     proxy: Proxy,
@@ -35,7 +36,7 @@ async fn connect(callers: Callers, first: &[u8]) -> Ends {
     let mut seen = vec![0; first.len()];
     receiver.read_exact(&mut seen).await.unwrap();
     assert_eq!(seen, first);
-    Ends { sender, receiver, links, proxy }
+    Ends { sender, receiver, target, links, proxy }
 }
 
 /// Not of the range for outgoing connections: whoever dials a port of it before somebody
@@ -180,6 +181,30 @@ async fn a_reset_breaks_connections_of_its_link_alone() {
         let error = timeout(PATIENCE, side.read(&mut end)).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
     }
+}
+
+#[tokio::test]
+async fn a_reset_of_what_one_node_opened_spares_what_the_other_did() {
+    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
+    ends.links.reset_opened([(2, 7)]);
+    ends.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut ends.receiver, b"on").await);
+    ends.links.reset([(2, 7)]);
+    timeout(PATIENCE, ends.sender.read(&mut [0])).await.unwrap().unwrap_err();
+}
+
+#[tokio::test]
+async fn a_barred_link_holds_new_connections_back_and_keeps_those_there_are() {
+    let mut ends = connect(Callers::Peers, PEER_HEAD).await;
+    let bar = ends.links.lay([(7, 2)], Effect::barred());
+    ends.sender.write_all(b"on").await.unwrap();
+    assert!(arrives(&mut ends.receiver, b"on").await);
+    let mut second = dial(ends.proxy.address()).await;
+    second.write_all(PEER_HEAD).await.unwrap();
+    assert!(timeout(SILENCE, ends.target.accept()).await.is_err());
+    ends.links.lift(bar);
+    timeout(PATIENCE, ends.target.accept()).await.unwrap().unwrap();
+    assert_eq!(ends.links.connections(), 2);
 }
 
 #[tokio::test]
