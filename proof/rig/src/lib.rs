@@ -4,6 +4,7 @@
 
 pub mod dial;
 pub mod dice;
+pub mod http;
 pub mod links;
 pub mod proxy;
 

@@ -7,9 +7,9 @@
 
 use std::error::Error as _;
 
+use kvorum_rig::http::{Answer, Trouble};
 use tonic::{Code, ConnectError, Status};
 
-use super::http::{Answer, Trouble};
 use crate::history::{Call, Outcome};
 
 /// Codes of HTTP errors that say that nothing was changed, whatever was asked.

@@ -6,7 +6,6 @@
 
 mod crew;
 pub mod demands;
-mod http;
 mod judge;
 mod locks;
 mod network;

@@ -9,6 +9,7 @@ use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_etcd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use kvorum_etcd_proto::{authpb, etcdserverpb as pb};
 use kvorum_rig::dice::Dice;
+use kvorum_rig::http::{self, Link, Question, Trouble};
 use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
 use serde_json::{Value, json};
@@ -17,7 +18,6 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-use super::http::{self, Link, Question, Trouble};
 use super::over_grpc::{Calls, Form};
 use super::over_http::{self, Freshness, Route};
 use super::rights::{Change, Changed, Host};

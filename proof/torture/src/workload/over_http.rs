@@ -5,9 +5,9 @@
 //! does not have the documented form is never taken for one: its call's outcome is unknown.
 
 use hyper::Method;
+use kvorum_rig::http::{Answer, Question};
 use serde_json::{Value, json};
 
-use super::http::{Answer, Question};
 use super::judge;
 use crate::history::{Call, Compare, Outcome, Record, Step, StepResult};
 

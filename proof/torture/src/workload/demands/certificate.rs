@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures_util::future::join;
 use hyper::{Method, Uri};
 use kvorum_etcd_proto::etcdserverpb as pb;
+use kvorum_rig::http::{Link, Question};
 use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::burst::Connection;
 use super::{Findings, Scene};
 use crate::history::keys;
-use crate::workload::http::{Link, Question};
 use crate::workload::session::Shared;
 use crate::workload::users::{Badge, User};
 use crate::workload::{Endpoint, Recorded};

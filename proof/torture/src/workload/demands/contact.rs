@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures_util::future::{join, join_all, join3};
 use hyper::Method;
 use kvorum_rig::dice::Dice;
+use kvorum_rig::http::{Link, Question};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Findings, Scene};
 use crate::history::{Call, Nanos, Operation, Outcome, Step, WatchNote, Way, keys};
-use crate::workload::http::{Link, Question};
 use crate::workload::network::Network;
 use crate::workload::session::{Session, Shared};
 use crate::workload::{Endpoint, Recorded, watch};

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use hyper::Method;
+use kvorum_rig::http::{Link, Question};
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::{Findings, PATIENCE, Scene};
 use crate::history::{Call, Outcome, Step, keys};
 use crate::workload::Endpoint;
-use crate::workload::http::{Link, Question};
 use crate::workload::session::{Session, Shared};
 use crate::workload::users::User;
 use crate::workload::wire::Wire;

@@ -9,6 +9,7 @@ use hyper::Method;
 use hyper::body::Incoming;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use kvorum_rig::dial::Dialer;
+use kvorum_rig::http::{self, Question, StreamRefused};
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use serde_json::Value;
@@ -20,7 +21,6 @@ use tonic::Streaming;
 use super::sse::{Message, Parser};
 use crate::history::{Event, Way};
 use crate::workload::Endpoint;
-use crate::workload::http::{self, Question, StreamRefused};
 use crate::workload::users::{Badge, User};
 use crate::workload::{over_grpc, over_http};
 

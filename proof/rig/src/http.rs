@@ -12,45 +12,49 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
 use serde_json::Value;
 use tokio::time::timeout;
+
+use crate::dial::{CONNECT, Dialer, Protocol};
 
 /// No answer of these workloads comes near this.
 const LARGEST: usize = 32 << 20;
 
 /// The request.
 #[derive(Debug, Clone)]
-pub(super) struct Question {
+pub struct Question {
     /// The method.
-    pub(super) method: Method,
+    pub method: Method,
     /// The path with its query.
-    pub(super) path: String,
+    pub path: String,
     /// Headers besides those that every call has.
-    pub(super) headers: Vec<(&'static str, String)>,
+    pub headers: Vec<(&'static str, String)>,
     /// The body.
-    pub(super) body: String,
+    pub body: String,
 }
 
 impl Question {
     /// A call without body or headers of its own.
-    pub(super) fn new(method: Method, path: impl Into<String>) -> Self {
+    pub fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), headers: Vec::new(), body: String::new() }
     }
 
     /// The same with a body.
-    pub(super) fn with_body(self, body: impl Into<String>) -> Self {
+    #[must_use]
+    pub fn with_body(self, body: impl Into<String>) -> Self {
         Self { body: body.into(), ..self }
     }
 
     /// The same with a header.
-    pub(super) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+    #[must_use]
+    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
     }
 
     /// The same with the header that says who asks, if there is one.
-    pub(super) fn by(self, authorization: Option<String>) -> Self {
+    #[must_use]
+    pub fn by(self, authorization: Option<String>) -> Self {
         match authorization {
             Some(authorization) => self.with("authorization", authorization),
             None => self,
@@ -73,49 +77,52 @@ impl Question {
 
 /// A whole answer.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub struct Answer {
     /// The status code.
-    pub(super) status: u16,
-    headers: HeaderMap,
-    body: Bytes,
+    pub status: u16,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Bytes,
 }
 
 impl Answer {
     /// The body as JSON, null if it is none.
-    pub(super) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
     }
 
     /// The body as text, if it is UTF-8.
-    pub(super) fn text(&self) -> Option<String> {
+    pub fn text(&self) -> Option<String> {
         String::from_utf8(self.body.to_vec()).ok()
     }
 
     /// The code of an error in the API's form.
-    pub(super) fn code(&self) -> Option<String> {
+    pub fn code(&self) -> Option<String> {
         self.json().pointer("/error/code")?.as_str().map(str::to_owned)
     }
 
     /// The number in a header, with or without quotes.
-    pub(super) fn number(&self, name: &str) -> Option<i64> {
+    pub fn number(&self, name: &str) -> Option<i64> {
         self.headers.get(name)?.to_str().ok()?.trim_matches('"').parse().ok()
     }
 
-    #[cfg(test)]
-    pub(super) fn of(status: u16, body: &str) -> Self {
+    /// An answer that no node gave, for tests of those who read answers.
+    pub fn of(status: u16, body: &str) -> Self {
         Self { status, headers: HeaderMap::new(), body: Bytes::from(body.to_owned()) }
     }
 
-    #[cfg(test)]
-    pub(super) fn with(mut self, name: &'static str, value: &str) -> Self {
-        self.headers.insert(name, value.parse().unwrap());
+    /// The same with a header.
+    #[must_use]
+    pub fn with(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.insert(name, value.parse().expect("it can stand in a header"));
         self
     }
 }
 
 /// Why there is no answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub enum Trouble {
     /// It was certainly not sent.
     NotSent(String),
     /// It may have been sent.
@@ -124,7 +131,7 @@ pub(super) enum Trouble {
 
 /// A connection that is made when it is needed.
 #[derive(Debug)]
-pub(super) struct Link {
+pub struct Link {
     addr: String,
     dialer: Dialer,
     sender: Option<SendRequest<Full<Bytes>>>,
@@ -133,17 +140,17 @@ pub(super) struct Link {
 
 impl Link {
     /// A connection to `HOST:PORT`, which is not made yet.
-    pub(super) fn new(addr: &str, dialer: &Dialer) -> Self {
+    pub fn new(addr: &str, dialer: &Dialer) -> Self {
         Self { addr: addr.to_owned(), dialer: dialer.clone(), sender: None, connections: 0 }
     }
 
     /// The address to which it leads.
-    pub(super) fn addr(&self) -> &str {
+    pub fn addr(&self) -> &str {
         &self.addr
     }
 
     /// How often it was made: once, unless it was lost.
-    pub(super) fn connections(&self) -> u64 {
+    pub fn connections(&self) -> u64 {
         self.connections
     }
 
@@ -151,7 +158,7 @@ impl Link {
     ///
     /// # Errors
     /// Tells if it can have been sent. The next call makes a new connection.
-    pub(super) async fn send(&mut self, question: Question, limit: Duration) -> Result<Answer, Trouble> {
+    pub async fn send(&mut self, question: Question, limit: Duration) -> Result<Answer, Trouble> {
         let request = question.request(&self.addr)?;
         let mut sender = self.ready(limit.min(CONNECT)).await?;
         let exchange = async {
@@ -213,7 +220,7 @@ async fn start(
 ///
 /// # Errors
 /// The answer that came instead.
-pub(super) async fn stream(
+pub async fn stream(
     dialer: &Dialer,
     addr: &str,
     question: Question,
@@ -239,7 +246,7 @@ pub(super) async fn stream(
 
 /// Why a stream did not open.
 #[derive(Debug)]
-pub(super) enum StreamRefused {
+pub enum StreamRefused {
     /// The node answered otherwise.
     Told(Answer),
     /// It did not answer.
