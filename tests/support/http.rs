@@ -1,16 +1,14 @@
 //! HTTP as a client without opinions speaks it: one request, one answer, nothing
 //! repeated, and it says whether a failed request may have arrived.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{HeaderMap, Request};
+use hyper::HeaderMap;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use kvorum_rig::http::Pool;
+pub(crate) use kvorum_rig::http::Trouble;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
@@ -18,25 +16,7 @@ use serde_json::Value;
 /// it is the node that answers.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why there is no answer.
-#[derive(Debug)]
-pub(crate) enum Trouble {
-    /// No connection: the request was certainly not carried out.
-    NotSent(String),
-    /// The request may have been carried out.
-    Lost(String),
-}
-
-impl fmt::Display for Trouble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotSent(why) => write!(f, "not sent: {why}"),
-            Self::Lost(why) => write!(f, "lost: {why}"),
-        }
-    }
-}
-
-/// An answer with its whole body.
+/// An answer with its whole body. Unlike that of the rig, it fails the test where it is not as expected.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -84,10 +64,9 @@ impl Answer {
 /// A pool of connections to any node.
 #[derive(Clone, Debug)]
 pub(crate) struct Http {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    pool: Pool<HttpsConnector<HttpConnector>>,
     scheme: &'static str,
     timeout: Duration,
-    secret: Option<String>,
 }
 
 impl Http {
@@ -105,11 +84,7 @@ impl Http {
         tcp.enforce_http(false);
         let connector = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1();
         let connector = connector.wrap_connector(tcp);
-        let client = Client::builder(TokioExecutor::new())
-            .pool_idle_timeout(Duration::from_secs(20))
-            .pool_timer(TokioTimer::new())
-            .build(connector);
-        Self { client, scheme: "https", timeout: TIMEOUT, secret: None }
+        Self { pool: Pool::over(connector, Duration::from_secs(20)), scheme: "https", timeout: TIMEOUT }
     }
 
     /// The same connections with another time limit.
@@ -119,7 +94,9 @@ impl Http {
 
     /// The same connections, sending the cluster's secret.
     pub(crate) fn with_secret(&self, secret: Option<&str>) -> Self {
-        Self { secret: secret.map(str::to_owned), ..self.clone() }
+        let mut http = self.clone();
+        http.pool.secret = secret.map(str::to_owned);
+        http
     }
 
     pub(crate) async fn send(
@@ -130,27 +107,9 @@ impl Http {
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
     ) -> Result<Answer, Trouble> {
-        let mut request = Request::builder().method(method).uri(format!("{}://{addr}{path}", self.scheme));
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        if let Some(secret) = &self.secret {
-            request = request.header("authorization", format!("Bearer {secret}"));
-        }
-        let request = request.body(Full::new(body.into())).unwrap();
-        let exchange = async {
-            let response = self.client.request(request).await.map_err(|error| {
-                let reason = format!("{method} {addr}{path}: {error:?}");
-                if error.is_connect() { Trouble::NotSent(reason) } else { Trouble::Lost(reason) }
-            })?;
-            let (head, body) = response.into_parts();
-            let body = body.collect().await.map_err(|error| Trouble::Lost(error.to_string()))?.to_bytes();
-            Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
-        };
-        match tokio::time::timeout(self.timeout, exchange).await {
-            Ok(result) => result,
-            Err(_) => Err(Trouble::Lost(format!("{method} {addr}{path}: no answer in {:?}", self.timeout))),
-        }
+        let url = format!("{}://{addr}{path}", self.scheme);
+        let answer = self.pool.send(method, &url, headers, body.into(), self.timeout).await?;
+        Ok(Answer { status: answer.status, headers: answer.headers, body: answer.body })
     }
 
     /// [`Self::send`] where no answer is a failure of the test.

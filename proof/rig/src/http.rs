@@ -1,7 +1,9 @@
-//! One HTTP/1.1 connection to a node, over which one call goes after the other.
+//! HTTP/1.1 as a client without opinions speaks it: over one connection, or over a pool of them.
 //!
 //! Nothing is ever sent twice, and what ends without an answer says whether the call can
 //! have been sent at all.
+
+mod pool;
 
 use std::time::Duration;
 
@@ -12,9 +14,11 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
+pub use self::pool::Pool;
 use crate::dial::{CONNECT, Dialer, Protocol};
 
 /// No answer of these workloads comes near this.
@@ -92,9 +96,24 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or(Value::Null)
     }
 
-    /// The body as text, if it is UTF-8.
-    pub fn text(&self) -> Option<String> {
-        String::from_utf8(self.body.to_vec()).ok()
+    /// The body as text for people: what is no UTF-8 is replaced.
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Checks that it is a 2xx.
+    pub fn ok(&self) -> Result<(), String> {
+        if (200..300).contains(&self.status) {
+            Ok(())
+        } else {
+            Err(format!("{}: {}", self.status, self.text()))
+        }
+    }
+
+    /// The content of a 2xx; anything else is an error.
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T, String> {
+        self.ok()?;
+        serde_json::from_slice(&self.body).map_err(|error| format!("{error}: {}", self.text()))
     }
 
     /// The code of an error in the API's form.
@@ -121,11 +140,13 @@ impl Answer {
 }
 
 /// Why there is no answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
     /// It was certainly not sent.
+    #[error("not sent: {0}")]
     NotSent(String),
     /// It may have been sent.
+    #[error("lost: {0}")]
     Lost(String),
 }
 
@@ -282,13 +303,10 @@ mod tests {
         .await;
         let mut link = Link::new(server.addr(), &Dialer::default());
         let first = link.send(question(), LIMIT).await.unwrap();
-        assert_eq!(
-            (first.status, first.text().unwrap().as_str(), first.number("etag")),
-            (200, "one", Some(12))
-        );
+        assert_eq!((first.status, first.text().as_str(), first.number("etag")), (200, "one", Some(12)));
         assert_eq!(link.send(question(), LIMIT).await.unwrap().code().as_deref(), Some("not_found"));
         assert!(matches!(link.send(question(), LIMIT).await, Err(Trouble::Lost(_))));
-        assert_eq!(link.send(question(), LIMIT).await.unwrap().text().unwrap(), "three");
+        assert_eq!(link.send(question(), LIMIT).await.unwrap().text(), "three");
         let seen = server.requests();
         assert_eq!(seen.len(), 4, "nothing is sent twice");
         assert_eq!(link.connections(), 2, "one was closed");

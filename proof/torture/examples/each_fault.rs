@@ -9,14 +9,10 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use clap::Parser;
-use http_body_util::{BodyExt as _, Full};
-use hyper::Request;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
+use kvorum_rig::http::Pool;
 use kvorum_torture::cluster::{Cluster, Endpoint, Settings, image_disks_work};
 use kvorum_torture::fault::{Company, Fault, Nemesis};
 use kvorum_torture::history::NodeState;
@@ -182,28 +178,15 @@ async fn check(cluster: &mut Cluster, after: &str) -> Result<(), Box<dyn Error>>
     }
 }
 
-type Http = Client<HttpConnector, Full<Bytes>>;
-
-fn client() -> Http {
-    Client::builder(TokioExecutor::new()).build_http()
+fn client() -> Pool {
+    Pool::new(None, &Dialer::default())
 }
 
-async fn put(http: &Http, to: &Endpoint, key: &str, value: &str) -> Result<i64, String> {
-    let uri = format!("http://{}/v1/kv/{key}", to.http);
-    let request = Request::put(uri).body(Full::new(Bytes::from(value.to_owned())));
-    let request = request.map_err(|error| error.to_string())?;
-    let exchange = async {
-        let response = http.request(request).await.map_err(|error| format!("{error:?}"))?;
-        let status = response.status();
-        let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-        if !status.is_success() {
-            return Err(format!("{status}: {}", String::from_utf8_lossy(&body)));
-        }
-        let body: serde_json::Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-        body.get("revision").and_then(serde_json::Value::as_i64).ok_or_else(|| "no revision".to_owned())
-    };
-    let limit = Duration::from_secs(5);
-    tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err("no answer".to_owned()))
+async fn put(http: &Pool, to: &Endpoint, key: &str, value: &str) -> Result<i64, String> {
+    let path = format!("/v1/kv/{key}");
+    let answer = http.ask("PUT", &to.http, &path, value.to_owned(), Duration::from_secs(5)).await?;
+    let body: serde_json::Value = answer.parse()?;
+    body.get("revision").and_then(serde_json::Value::as_i64).ok_or_else(|| "no revision".to_owned())
 }
 
 /// Writes that go on all the time, so that there is something to lose.

@@ -14,11 +14,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use futures_util::future::join_all;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
+use kvorum_rig::http::Pool;
 use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, HarnessError, Http, read_records};
+use crate::cluster::{Cluster, HarnessError, read_records};
 use crate::history::{Moment, Nanos, Record, RestoredState};
 use crate::record::Clock;
 
@@ -42,7 +43,7 @@ pub struct Restorer {
     binary: PathBuf,
     archive: PathBuf,
     secret: Option<String>,
-    http: Http,
+    http: Pool,
     clock: Clock,
     lanes: Vec<Lane>,
 }
@@ -121,7 +122,7 @@ impl Restorer {
             lanes.push(Lane { folder, address: cluster.spare_address()? });
         }
         let secret = cluster.settings().secret();
-        let http = Http::new(secret.clone(), &Dialer::default());
+        let http = Pool::new(secret.clone(), &Dialer::default());
         let binary = cluster.settings().binary.clone();
         Ok(Self { binary, archive, secret, http, clock, lanes })
     }

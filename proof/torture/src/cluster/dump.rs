@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::http::Pool;
 use serde::Deserialize;
 
 use super::error::HarnessError;
-use super::http::Http;
 use super::{Cluster, TICK};
 use crate::history::{NodeId, NodeState, Record};
 
@@ -81,7 +81,7 @@ impl Cluster {
 /// Reads all keys that the node at `address` has itself, with more parameters for the first page. `None` if
 /// it does not answer, or does not show them at `revision`.
 pub(crate) async fn read_records(
-    http: &Http,
+    http: &Pool,
     address: &str,
     more: &str,
     revision: i64,

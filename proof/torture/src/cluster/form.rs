@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvorum_rig::http::Pool;
 use kvorum_rig::links::Links;
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::certificates::Certificates;
 use super::error::HarnessError;
-use super::http::Http;
 use super::node::{self, Node};
 use super::ports::Ports;
 use super::settings::Settings;
@@ -43,7 +43,7 @@ impl Cluster {
             links: Links::default(),
             nodes: BTreeMap::new(),
             retired: Vec::new(),
-            http: Http::new(settings.secret(), &dialer),
+            http: Pool::new(settings.secret(), &dialer),
             certificates,
             ports: Ports::new(settings.ports.clone()),
             next_id: 1,

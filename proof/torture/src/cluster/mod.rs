@@ -10,7 +10,6 @@ mod doors;
 mod dump;
 mod error;
 mod form;
-mod http;
 #[path = "../../../preload/src/layout.rs"]
 mod layout;
 mod node;
@@ -28,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvorum_rig::dial::Dialer;
+use kvorum_rig::http::Pool;
 use kvorum_rig::links::{CLIENTS, Links};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -36,7 +36,6 @@ pub use self::control::{ArchiveTrouble, ControlFile, Counts, DiskFaults, Folders
 pub use self::disk::{Disk, image_disks_work, unmount_leftovers};
 pub(crate) use self::dump::read_records;
 pub use self::error::HarnessError;
-pub(crate) use self::http::Http;
 pub(crate) use self::node::kill_leftovers;
 pub use self::node::{Node, WhenFull};
 pub use self::ports::Ports;
@@ -85,7 +84,7 @@ pub struct Cluster {
     links: Links,
     nodes: BTreeMap<NodeId, Node>,
     retired: Vec<(NodeId, PathBuf)>,
-    http: Http,
+    http: Pool,
     /// `None` if nobody speaks TLS.
     certificates: Option<Certificates>,
     ports: Ports,
@@ -308,7 +307,7 @@ impl Cluster {
     }
 
     /// The harness's own way to the nodes.
-    pub(crate) fn http(&self) -> &Http {
+    pub(crate) fn http(&self) -> &Pool {
         &self.http
     }
 

@@ -6,12 +6,12 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use kvorum_rig::http::Pool;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::Cluster;
 use super::error::HarnessError;
-use super::http::Http;
 use super::status::Members;
 use crate::history::NodeId;
 
@@ -157,7 +157,7 @@ impl Cluster {
 }
 
 async fn exchange(
-    http: &Http,
+    http: &Pool,
     through: &str,
     old: NodeId,
     (new, new_address): (NodeId, &str),
@@ -189,7 +189,7 @@ async fn exchange(
                 http.post(through, &path, String::new(), CALL_LIMIT).await?.ok()?;
             }
             let path = format!("/v1/members/{old}");
-            let answer = http.send("DELETE", through, &path, String::new(), CALL_LIMIT).await?;
+            let answer = http.ask("DELETE", through, &path, String::new(), CALL_LIMIT).await?;
             // An attempt before this one may have removed it without our knowing.
             if answer.status == 404 { Ok(()) } else { answer.ok() }
         }

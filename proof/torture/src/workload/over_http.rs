@@ -153,7 +153,7 @@ pub(super) fn outcome(call: &Call, route: Route, answer: &Answer) -> Outcome {
     };
     told.unwrap_or_else(|| {
         if (200..300).contains(&answer.status) {
-            let text = answer.text().unwrap_or_default();
+            let text = answer.text();
             judge::unknown(format!("strange answer {} {text}", answer.status))
         } else {
             judge::refusal(call, answer)
@@ -169,7 +169,7 @@ fn got(answer: &Answer) -> Option<Outcome> {
     let revision = answer.number("x-kvorum-revision")?;
     let record = match answer.status {
         200 => Some(Record {
-            value: answer.text()?,
+            value: String::from_utf8(answer.body.to_vec()).ok()?,
             create_revision: answer.number("x-kvorum-create-revision")?,
             mod_revision: answer.number("etag")?,
             version: answer.number("x-kvorum-version")?,
