@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvorum_etcd_proto::mvccpb;
+use kvorum_rig::watch::Change;
 
 use crate::step::Keys;
 
@@ -55,6 +56,16 @@ impl Event {
             put: put.then(|| Version::from_proto(&kv)),
             previous: event.prev_kv.as_ref().map(Version::from_proto),
         }
+    }
+}
+
+impl Change for Event {
+    fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    fn revision(&self) -> i64 {
+        self.revision
     }
 }
 
@@ -117,12 +128,6 @@ impl Truth {
             truth.revisions.entry(event.revision).or_default().push(event);
         }
         truth
-    }
-
-    /// The changes of those keys in the revisions from one to another, both included.
-    pub fn between<'a>(&'a self, keys: &'a Keys, from: i64, to: i64) -> impl Iterator<Item = &'a Event> {
-        let range = if from <= to { Some(self.revisions.range(from..=to)) } else { None };
-        range.into_iter().flatten().flat_map(|(_, events)| events).filter(|event| keys.contains(&event.key))
     }
 }
 

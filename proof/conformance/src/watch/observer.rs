@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_rig::dice::Dice;
+use kvorum_rig::watch::Promise;
 use pb::kv_client::KvClient;
 use pb::request_op::Request;
 use pb::watch_client::WatchClient;
@@ -22,7 +23,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::history::{Event, Message, Truth, Watcher, Write};
-use super::promises::{Promise, Violation, check, check_writes};
+use super::promises::{Violation, check, check_writes};
 use crate::server::{ServerError, address};
 use crate::step::Keys;
 

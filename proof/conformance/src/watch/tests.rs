@@ -1,9 +1,10 @@
 //! Histories that keep every promise but one, and one that keeps them all.
 
 use bytes::Bytes;
+use kvorum_rig::watch::Promise;
 
 use super::history::{Event, Message, Truth, Version, Watcher, Write};
-use super::promises::{Promise, check, check_writes};
+use super::promises::{check, check_writes};
 use crate::step::Keys;
 
 fn put(key: &'static str, revision: i64) -> Event {
@@ -103,7 +104,7 @@ fn an_event_told_again_after_a_resumption_beyond_it_is_not_unique() {
             events(&[put("b", 3), put("a", 4)]),
         ],
     );
-    assert_eq!(broken(&history), [Promise::Unique]);
+    assert_eq!(broken(&history), [Promise::Resumable, Promise::Unique]);
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn promises_that_are_broken() {
         ("watch/bookmarkable", "", vec![opened(2), message(&[2], ""), progress(3), message(&[3], "")]),
         ("watch/bookmarkable", "reg/", vec![opened(0), progress(4), message(&[4], "reg/")]),
         ("watch/bookmarkable", "nothing/", vec![opened(2), progress(16)]),
-        ("watch/filter", "seed/", vec![opened(2), message(&[3], "reg/")]),
+        ("watch/faithful", "seed/", vec![opened(2), message(&[3], "reg/")]),
         ("watch/faithful", "reg/", vec![opened(2), forged]),
         ("watch/faithful", "reg/", vec![opened(2), invented]),
         ("watch/compacted", "", vec![opened(5), compacted(5)]),
