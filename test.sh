@@ -172,6 +172,7 @@ torture() {
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
     step 'torture: flipped bits' run_torture rot --damaged 1 --seed 5000 --runs 30 --duration 100
+    step 'torture: the page of a run' run_tests kvorum_torture lib --ignored report::
 }
 
 run_torture() {
@@ -227,6 +228,7 @@ install_for() {
     if [[ $* == *packages* ]]; then wanted+=(adduser dpkg-dev lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then wanted+=(chromium); fi
     if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then wanted+=(nodejs npm); fi
+    if [[ $* == *torture* ]] && ! command -v node >/dev/null; then wanted+=(nodejs); fi
     if [[ $* =~ etcd|monitoring|archive|packages ]] && ! python3 -c 'import ensurepip, pip, venv' 2>/dev/null; then
         wanted+=(python3 python3-pip python3-venv)
     fi
@@ -236,7 +238,7 @@ install_for() {
 more() {
     spare_lane simulate
     lane server_and_torture tests
-    install_for console etcd monitoring archive packages
+    install_for torture console etcd monitoring archive packages
     await_lane
     spare_lane documents
     lane torture console
@@ -280,7 +282,7 @@ case $PART in
     unit | mutants | documents) builds=(tests) ;;
     cluster | monitoring | archive | console | packages) builds=(server) ;;
     nodes | etcd) builds=(server tests) ;;
-    torture) builds=(server_and_torture) ;;
+    torture) builds=(server_and_torture tests) ;;
     -h | --help | help) usage && exit ;;
     *) die "there is no part $PART; ./test.sh --help lists them" ;;
 esac

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, Compare, History, Nanos, Operation, Outcome, Step, StepResult, Way, keys};
+use serde::Serialize;
+
+use crate::history::{
+    Call, Compare, History, Nanos, Operation, Outcome, Step, StepResult, WatchLog, WatchNote, Way, keys,
+};
 use crate::timeline::{Kind, Mishap};
 
 /// The most columns that a chart has.
@@ -10,11 +14,13 @@ const COLUMNS: u64 = 240;
 const SECOND: Nanos = 1_000_000_000;
 
 /// The workload to which a call belongs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Workload {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Workload {
     /// Registers.
     Registers,
     /// The seed's calls.
+    #[serde(rename = "seed calls")]
     Seed,
     /// Lists that transactions append to.
     Lists,
@@ -34,7 +40,7 @@ impl Workload {
         [Self::Registers, Self::Seed, Self::Lists, Self::Counters, Self::Bank, Self::Locks, Self::Other];
 
     /// The workload of a call, by the prefix of its keys.
-    pub fn of(call: &Call) -> Self {
+    fn of(call: &Call) -> Self {
         let key = first_key(call).unwrap_or_default();
         let known = [
             (keys::REGISTER, Self::Registers),
@@ -48,19 +54,6 @@ impl Workload {
             .into_iter()
             .find(|(prefix, _)| key.starts_with(prefix))
             .map_or(Self::Other, |(_, workload)| workload)
-    }
-
-    /// Its name.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Registers => "registers",
-            Self::Seed => "seed calls",
-            Self::Lists => "lists",
-            Self::Counters => "counters",
-            Self::Bank => "bank",
-            Self::Locks => "locks",
-            Self::Other => "other",
-        }
     }
 }
 
@@ -105,19 +98,19 @@ fn is_acknowledged_write(operation: &Operation) -> bool {
 }
 
 /// Calls by their outcome.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+struct Tally {
     /// Carried out.
-    pub ok: u64,
+    ok: u64,
     /// Certainly not carried out.
-    pub failed: u64,
+    failed: u64,
     /// Nobody knows.
-    pub unknown: u64,
+    unknown: u64,
 }
 
 impl Tally {
     /// All calls.
-    pub fn of<'a>(operations: impl IntoIterator<Item = &'a Operation>) -> Self {
+    fn of<'a>(operations: impl IntoIterator<Item = &'a Operation>) -> Self {
         let mut tally = Self::default();
         operations.into_iter().for_each(|operation| tally.count(&operation.outcome));
         tally
@@ -129,11 +122,6 @@ impl Tally {
             Outcome::Failed { .. } => self.failed += 1,
             Outcome::Unknown { .. } => self.unknown += 1,
         }
-    }
-
-    /// How many there are.
-    pub fn all(&self) -> u64 {
-        self.ok + self.failed + self.unknown
     }
 }
 
@@ -175,7 +163,7 @@ pub fn recoveries(history: &History, mishaps: &[Mishap]) -> Vec<Recovery> {
 }
 
 /// The middle and the largest of several times.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Spread {
     /// The middle one; of two, the larger.
     pub median: Nanos,
@@ -190,38 +178,66 @@ pub fn spread(times: impl IntoIterator<Item = Nanos>) -> Option<Spread> {
     Some(Spread { median: *times.get(times.len() / 2)?, largest: *times.last()? })
 }
 
+/// The times to recover from all faults of one name.
+#[derive(Debug, Serialize)]
+struct Recoveries {
+    fault: String,
+    kind: Kind,
+    times: usize,
+    from_begin: Option<Spread>,
+    from_end: Option<Spread>,
+}
+
+fn by_fault(recoveries: &[Recovery]) -> Vec<Recoveries> {
+    let mut groups = BTreeMap::<(Kind, &str), Vec<&Recovery>>::new();
+    for recovery in recoveries {
+        groups.entry((recovery.kind, &recovery.fault)).or_default().push(recovery);
+    }
+    let summed = groups.into_iter().map(|((kind, fault), group)| Recoveries {
+        fault: fault.to_owned(),
+        kind,
+        times: group.len(),
+        from_begin: spread(group.iter().filter_map(|recovery| recovery.from_begin)),
+        from_end: spread(group.iter().filter_map(|recovery| recovery.from_end)),
+    });
+    summed.collect()
+}
+
 /// Latencies of a column.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Latency {
-    pub(super) median: Nanos,
-    pub(super) high: Nanos,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+struct Latency {
+    median: Nanos,
+    high: Nanos,
 }
 
 /// The calls that ended within a column.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Column {
-    pub(super) outcomes: Tally,
-    pub(super) by_workload: [u64; Workload::ALL.len()],
-    pub(super) reads: Option<Latency>,
-    pub(super) writes: Option<Latency>,
+#[derive(Debug, Clone, Default, Serialize)]
+struct Column {
+    outcomes: Tally,
+    by_workload: [u64; Workload::ALL.len()],
+    reads: Option<Latency>,
+    writes: Option<Latency>,
 }
 
 /// All numbers of a run.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct Figures {
     /// From the first call to the last one or the run's end.
-    pub(super) span: Nanos,
+    span: Nanos,
     /// How much time a column has.
-    pub(super) column: Nanos,
-    pub(super) columns: Vec<Column>,
-    pub(super) total: Tally,
-    pub(super) by_workload: BTreeMap<(Workload, Way), Tally>,
-    pub(super) failed: Vec<(String, u64)>,
-    pub(super) unknown: Vec<(String, u64)>,
-    pub(super) recoveries: Vec<Recovery>,
+    column: Nanos,
+    columns: Vec<Column>,
+    total: Tally,
+    by_workload: Vec<((Workload, Way), Tally)>,
+    failed: Vec<(String, u64)>,
+    unknown: Vec<(String, u64)>,
+    recoveries: Vec<Recoveries>,
+    /// By whether they watched only a part, and by way: how many watchers, and how often they opened and were
+    /// told messages, events, progress and compactions.
+    watchers: Vec<((bool, Way), [u64; 6])>,
     /// The longest time in which no write was acknowledged.
-    pub(super) longest_gap: Option<Nanos>,
-    pub(super) holdings: usize,
+    longest_gap: Option<Nanos>,
+    holdings: usize,
 }
 
 impl Figures {
@@ -244,7 +260,7 @@ impl Figures {
             column,
             columns: columns(&history.operations, span, column),
             total: Tally::of(&history.operations),
-            by_workload,
+            by_workload: by_workload.into_iter().collect(),
             failed: reasons(&history.operations, |outcome| match outcome {
                 Outcome::Failed { reason } => Some(reason),
                 Outcome::Done { .. }
@@ -259,7 +275,8 @@ impl Figures {
                 | Outcome::SeedFound { .. }
                 | Outcome::Failed { .. } => None,
             }),
-            recoveries: recoveries(history, mishaps),
+            recoveries: by_fault(&recoveries(history, mishaps)),
+            watchers: watchers(&history.watches),
             longest_gap: longest_gap(&history.operations),
             holdings: history.holdings.len(),
         }
@@ -311,6 +328,30 @@ fn reasons<'a>(
     let mut counts: Vec<_> = counts.into_iter().map(|(reason, count)| (reason.to_owned(), count)).collect();
     counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     counts
+}
+
+fn watchers(watches: &[WatchLog]) -> Vec<((bool, Way), [u64; 6])> {
+    let mut groups = BTreeMap::<(bool, Way), [u64; 6]>::new();
+    for watch in watches {
+        let whole = watch.prefix.is_empty()
+            && matches!(watch.notes.first(), Some(WatchNote::Opened { from_revision: 2, .. }));
+        let [count, opened, messages, events, progress, compacted] =
+            groups.entry((!whole, watch.way)).or_default();
+        *count += 1;
+        for note in &watch.notes {
+            match note {
+                WatchNote::Opened { .. } => *opened += 1,
+                WatchNote::Events { events: told, .. } => {
+                    *messages += 1;
+                    *events += told.len() as u64;
+                }
+                WatchNote::Progress { .. } => *progress += 1,
+                WatchNote::Compacted { .. } => *compacted += 1,
+                WatchNote::Lost { .. } => {}
+            }
+        }
+    }
+    groups.into_iter().collect()
 }
 
 fn longest_gap(operations: &[Operation]) -> Option<Nanos> {
@@ -386,7 +427,10 @@ mod tests {
         assert_eq!((figures.columns[0].reads, figures.columns[1].writes), (None, None));
         assert_eq!(figures.columns[2].by_workload, [1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(figures.failed, [("503 unavailable".to_owned(), 2)]);
-        assert_eq!(figures.by_workload[&(Workload::Registers, Way::Grpc)].all(), 4);
+        assert_eq!(
+            figures.by_workload,
+            [((Workload::Registers, Way::Grpc), Tally { ok: 2, failed: 2, unknown: 0 })]
+        );
         assert_eq!(figures.longest_gap, Some(5 * SECOND / 2));
         assert_eq!(Figures::of(&History::default(), &[], 0).columns.len(), 1);
         assert_eq!(Figures::of(&History::default(), &[], 3_600 * SECOND).columns.len(), 240);

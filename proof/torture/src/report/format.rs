@@ -1,6 +1,6 @@
 //! Calls and answers in a few words, as far as one key is concerned.
 
-use crate::history::{Call, Compare, Operation, Outcome, Record, Step, StepResult, Way};
+use crate::history::{Call, Compare, Operation, Outcome, Record, Step, StepResult};
 
 /// The longest value that is shown whole.
 const LONGEST: usize = 28;
@@ -30,15 +30,6 @@ fn joined(parts: Vec<String>) -> String {
     let more = parts.len().saturating_sub(PARTS);
     let text = parts.into_iter().take(PARTS).collect::<Vec<_>>().join(", ");
     if more > 0 { format!("{text}, {more} more") } else { text }
-}
-
-/// The name of a way.
-pub(super) fn way_name(way: Way) -> &'static str {
-    match way {
-        Way::Http => "HTTP",
-        Way::Grpc => "gRPC",
-        Way::Seed => "seed",
-    }
 }
 
 /// The question, of all keys or `only` of one.
@@ -128,6 +119,7 @@ fn result_text(result: &StepResult) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::Way;
 
     fn operation(outcome: Outcome) -> Operation {
         let key = |name: &str| format!("list/{name}");

@@ -1,24 +1,22 @@
 //! One page that shows a run to people: what was done to the cluster, what clients were told
 //! meanwhile, and what the checkers say of it.
 //!
-//! The page needs nothing but itself: no network, no fonts, no files. Words of nodes and
-//! checkers come from outside and are escaped wherever they go. Nothing here judges.
+//! The page needs nothing but itself: no network, no fonts, no files. It is the same for every run but for
+//! the JSON in it, out of which `page.js` draws it. Nothing here judges.
 
-mod chart;
 mod figures;
 mod format;
-mod html;
-mod lanes;
 mod problem;
-mod sections;
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
-use self::figures::Figures;
-pub use self::figures::{Recovery, Spread, Tally, Workload, recoveries, spread};
-use self::html::Page;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use self::figures::{Figures, Workload};
+pub use self::figures::{Recovery, Spread, recoveries, spread};
 use crate::history::{History, Nanos};
 use crate::timeline::Mishap;
 
@@ -78,20 +76,23 @@ pub struct Check {
 
 /// The page of a run.
 pub fn page(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict) -> String {
-    let figures = Figures::of(history, mishaps, run.duration);
-    let mut page = Page::default();
-    sections::head(&mut page, run, verdict);
-    sections::summary(&mut page, run, &figures, mishaps, verdict);
-    if !verdict.problems.is_empty() {
-        problem::section(&mut page, history, verdict);
-    }
-    lanes::section(&mut page, run, &figures, mishaps);
-    chart::section(&mut page, &figures, mishaps);
-    sections::recovery(&mut page, &figures);
-    sections::calls(&mut page, &figures);
-    sections::reasons(&mut page, &figures);
-    sections::watchers(&mut page, history);
-    sections::checks(&mut page, verdict);
-    sections::foot(&mut page);
-    page.into_string()
+    let problems = verdict.problems.iter().map(|problem| problem::with_calls(problem, history));
+    let data = json!({
+        "run": run,
+        // A number of JavaScript does not hold every seed.
+        "seed": run.seed.to_string(),
+        "problems": problems.collect::<Vec<_>>(),
+        "checks": verdict.checks,
+        "mishaps": mishaps,
+        "kinds": mishaps.iter().map(|mishap| mishap.kind).collect::<BTreeSet<_>>(),
+        "workloads": Workload::ALL,
+        "figures": Figures::of(history, mishaps, run.duration),
+    });
+    format!(
+        include_str!("page.html"),
+        style = include_str!("page.css"),
+        script = include_str!("page.js"),
+        // Words of nodes and checkers come from outside, and none may end the element in which they stand.
+        data = data.to_string().replace('<', "\\u003c"),
+    )
 }
