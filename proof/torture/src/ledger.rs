@@ -11,11 +11,13 @@ use std::path::{Path, PathBuf};
 pub use self::restored::Restored;
 pub use self::rotten::Rotten;
 pub use self::simulated::Simulated;
+use self::table::{Cells, Line, NOTHING, optional};
 use crate::timeline::Kind;
 
 mod restored;
 mod rotten;
 mod simulated;
+mod table;
 
 /// The place of the ledger, from the top of the repository.
 pub const PATH: &str = "docs/reliability-ledger.md";
@@ -72,9 +74,6 @@ const KINDS: [Kind; 14] = [
     Kind::Maintenance,
     Kind::Load,
 ];
-
-/// The sign in an empty cell.
-const NOTHING: &str = "–";
 
 /// A run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -164,10 +163,7 @@ pub fn append(path: &Path, entry: Entry) -> Result<Ledger, LedgerError> {
         ("commit", Some(&entry.commit)),
         ("mutant", entry.mutant.as_ref()),
     ])?;
-    let mut ledger = Ledger::load(path)?;
-    ledger.entries.push(entry);
-    ledger.save(path)?;
-    Ok(ledger)
+    update(path, |ledger| ledger.entries.push(entry))
 }
 
 /// Adds the restores of a run, as [`append`] does.
@@ -176,10 +172,7 @@ pub fn append(path: &Path, entry: Entry) -> Result<Ledger, LedgerError> {
 /// As there.
 pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger, LedgerError> {
     check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
-    let mut ledger = Ledger::load(path)?;
-    ledger.restored.push(entry);
-    ledger.save(path)?;
-    Ok(ledger)
+    update(path, |ledger| ledger.restored.push(entry))
 }
 
 /// Adds a short run with flipped bits, as [`append`] does.
@@ -193,10 +186,7 @@ pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger, LedgerError> 
         ("flipped", Some(&entry.flipped)),
         ("what followed", Some(&entry.followed)),
     ])?;
-    let mut ledger = Ledger::load(path)?;
-    ledger.rotten.push(entry);
-    ledger.save(path)?;
-    Ok(ledger)
+    update(path, |ledger| ledger.rotten.push(entry))
 }
 
 /// Adds simulated clusters, as [`append`] does.
@@ -205,10 +195,7 @@ pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger, LedgerError> 
 /// As there.
 pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger, LedgerError> {
     check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
-    let mut ledger = Ledger::load(path)?;
-    ledger.simulated.push(entry);
-    ledger.save(path)?;
-    Ok(ledger)
+    update(path, |ledger| ledger.simulated.push(entry))
 }
 
 /// Adds all that another ledger holds, as if it had been added here.
@@ -217,18 +204,17 @@ pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger, LedgerE
 /// As [`append`], and when the other one can't be read.
 pub fn merge(path: &Path, other: &Path) -> Result<Ledger, LedgerError> {
     let more = Ledger::load(other)?;
-    let mut ledger = Ledger::load(path)?;
-    ledger.entries.extend(more.entries);
-    ledger.restored.extend(more.restored);
-    ledger.rotten.extend(more.rotten);
-    ledger.simulated.extend(more.simulated);
-    // Runs on several machines, or at once, are read best in the order of time.
-    ledger.entries.sort_by(|one, other| one.date.cmp(&other.date));
-    ledger.restored.sort_by(|one, other| one.date.cmp(&other.date));
-    ledger.rotten.sort_by(|one, other| one.date.cmp(&other.date));
-    ledger.simulated.sort_by(|one, other| one.date.cmp(&other.date));
-    ledger.save(path)?;
-    Ok(ledger)
+    update(path, |ledger| {
+        ledger.entries.extend(more.entries);
+        ledger.restored.extend(more.restored);
+        ledger.rotten.extend(more.rotten);
+        ledger.simulated.extend(more.simulated);
+        // Runs on several machines, or at once, are read best in the order of time.
+        ledger.entries.sort_by(|one, other| one.date.cmp(&other.date));
+        ledger.restored.sort_by(|one, other| one.date.cmp(&other.date));
+        ledger.rotten.sort_by(|one, other| one.date.cmp(&other.date));
+        ledger.simulated.sort_by(|one, other| one.date.cmp(&other.date));
+    })
 }
 
 /// The date and time of day, of Greenwich, as an entry has it.
@@ -262,8 +248,13 @@ impl Entry {
             (count, Some(_)) => format!("caught by {count}"),
         }
     }
+}
 
-    fn line(&self) -> String {
+impl Line for Entry {
+    const TITLE: &str = "\n## Runs\n\n";
+    const HEADS: &[&str] = &HEADS;
+
+    fn cells(&self) -> Vec<String> {
         let mut cells = vec![
             self.date.clone(),
             self.commit.clone(),
@@ -272,38 +263,31 @@ impl Entry {
             self.seconds.to_string(),
         ];
         cells.extend(KINDS.iter().map(|kind| self.faults.get(kind).copied().unwrap_or(0).to_string()));
-        let recovery = |time: Option<u64>| time.map_or_else(|| NOTHING.to_owned(), |time| time.to_string());
         cells.extend([
             self.operations.to_string(),
             self.unknown.to_string(),
             self.verdict(),
-            recovery(self.recovery.map(|(median, _)| median)),
-            recovery(self.recovery.map(|(_, largest)| largest)),
-            self.mutant.clone().unwrap_or_else(|| NOTHING.to_owned()),
+            optional(self.recovery.map(|(median, _)| median)),
+            optional(self.recovery.map(|(_, largest)| largest)),
+            optional(self.mutant.as_ref()),
         ]);
-        row(&cells)
+        cells
     }
 
-    fn parse(line: &str) -> Result<Self, String> {
-        let mut cells = HEADS.into_iter().zip(cells::<{ HEADS.len() }>(line)?);
-        let mut next = || cells.next().unwrap_or_default();
-        let number =
-            |(head, cell): (&str, &str)| cell.parse::<u64>().map_err(|_| format!("{head} is {cell:?}"));
-        let text = |(_, cell): (&str, &str)| cell.to_owned();
-        let (date, commit) = (text(next()), text(next()));
-        let (nodes, seed, seconds) = (number(next())?, number(next())?, number(next())?);
+    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
+        let (date, commit) = (cells.text(), cells.text());
+        let (nodes, seed, seconds) = (cells.number()?, cells.number()?, cells.number()?);
         let mut faults = BTreeMap::new();
         for kind in KINDS {
-            let count = number(next())?;
+            let count = cells.number()?;
             if count > 0 {
                 faults.insert(kind, count);
             }
         }
-        let (operations, unknown) = (number(next())?, number(next())?);
-        let problems = verdict_count(next().1)?;
-        let (median, largest) = (next(), next());
-        let recovery = if median.1 == NOTHING { None } else { Some((number(median)?, number(largest)?)) };
-        let mutant = Some(text(next())).filter(|text| text != NOTHING);
+        let (operations, unknown) = (cells.number()?, cells.number()?);
+        let problems = verdict_count(&cells.text())?;
+        let recovery = cells.optional()?.zip(cells.optional()?);
+        let mutant = Some(cells.text()).filter(|text| text != NOTHING);
         Ok(Self {
             date,
             commit,
@@ -333,28 +317,15 @@ fn verdict_count(cell: &str) -> Result<u64, String> {
 
 /// The table of short runs with flipped bits, by itself.
 pub fn rotten_table(entries: &[Rotten]) -> String {
-    let mut text = row(&rotten::HEADS);
-    text.push_str(&row(&rotten::HEADS.map(|_| "---")));
-    for entry in entries {
-        text.push_str(&entry.line());
-    }
-    text
+    table::write(entries)
 }
 
-/// The cells of a line of a table that has `N` columns.
-fn cells<const N: usize>(line: &str) -> Result<[&str; N], String> {
-    let inner = line.strip_prefix("| ").and_then(|line| line.strip_suffix(" |"));
-    let cells: Vec<_> = inner.ok_or("it is no line of the table")?.split(" | ").collect();
-    cells.try_into().map_err(|cells: Vec<_>| format!("it has {} cells instead of {N}", cells.len()))
-}
-
-fn row<T: AsRef<str>>(cells: &[T]) -> String {
-    let mut line = String::from("|");
-    for cell in cells {
-        line.extend([" ", cell.as_ref(), " |"]);
-    }
-    line.push('\n');
-    line
+/// Reads the ledger at `path`, changes it and writes it again.
+fn update(path: &Path, change: impl FnOnce(&mut Ledger)) -> Result<Ledger, LedgerError> {
+    let mut ledger = Ledger::load(path)?;
+    change(&mut ledger);
+    ledger.save(path)?;
+    Ok(ledger)
 }
 
 impl Ledger {
@@ -389,32 +360,12 @@ impl Ledger {
     pub fn render(&self) -> String {
         let mut text = String::from(INTRO);
         self.render_totals(&mut text);
-        text.push_str("\n## Runs\n\n");
-        text.push_str(&row(&HEADS));
-        text.push_str(&row(&HEADS.map(|_| "---")));
-        for entry in &self.entries {
-            text.push_str(&entry.line());
-        }
-        if !self.restored.is_empty() {
-            text.push_str(restored::TITLE);
-            text.push_str(&row(&restored::HEADS));
-            text.push_str(&row(&restored::HEADS.map(|_| "---")));
-        }
-        for entry in &self.restored {
-            text.push_str(&entry.line());
-        }
-        if !self.rotten.is_empty() {
-            text.push_str(rotten::TITLE);
-            text.push_str(&rotten_table(&self.rotten));
-        }
-        if !self.simulated.is_empty() {
-            text.push_str(simulated::TITLE);
-            text.push_str(&row(&simulated::HEADS));
-            text.push_str(&row(&simulated::HEADS.map(|_| "---")));
-        }
-        for entry in &self.simulated {
-            text.push_str(&entry.line());
-        }
+        text.extend([Entry::TITLE, &table::write(&self.entries)]);
+        text.extend([
+            table::section(&self.restored),
+            table::section(&self.rotten),
+            table::section(&self.simulated),
+        ]);
         text
     }
 
@@ -429,9 +380,7 @@ impl Ledger {
         let largest = runs.iter().filter_map(|entry| Some(entry.recovery?.1)).max();
         let mut medians: Vec<_> = runs.iter().filter_map(|entry| Some(entry.recovery?.0)).collect();
         medians.sort_unstable();
-        let millis = |time: Option<u64>| {
-            time.map_or_else(|| NOTHING.to_owned(), |time| format!("{} ms", grouped(time)))
-        };
+        let millis = |time: Option<u64>| optional(time.map(|time| format!("{} ms", grouped(time))));
         let mut lines = vec![
             ("Runs", grouped(runs.len() as u64)),
             ("Runs in which every promise held", grouped(held as u64)),
@@ -486,29 +435,11 @@ impl Ledger {
     /// # Errors
     /// The first line that is not as it was written, counted from 1, and what is wrong.
     fn parse(text: &str) -> Result<Self, (usize, String)> {
-        let place_of = |head: String| text.lines().position(|line| line == head.trim_end());
-        let runs = place_of(row(&HEADS)).ok_or_else(|| (1, "the table of runs is missing".to_owned()))?;
-        let restored = place_of(row(&restored::HEADS)).unwrap_or(usize::MAX);
-        let rotten = place_of(row(&rotten::HEADS)).unwrap_or(usize::MAX);
-        let simulated = place_of(row(&simulated::HEADS)).unwrap_or(usize::MAX);
-        let rows = |head: usize| {
-            let lines = text.lines().enumerate().skip(head.saturating_add(2));
-            lines.take_while(|(_, line)| !line.is_empty())
-        };
-        let at = |place: usize| move |reason| (place + 1, reason);
         let ledger = Self {
-            entries: rows(runs)
-                .map(|(place, line)| Entry::parse(line).map_err(at(place)))
-                .collect::<Result<_, _>>()?,
-            restored: rows(restored)
-                .map(|(place, line)| Restored::parse(line).map_err(at(place)))
-                .collect::<Result<_, _>>()?,
-            rotten: rows(rotten)
-                .map(|(place, line)| Rotten::parse(line).map_err(at(place)))
-                .collect::<Result<_, _>>()?,
-            simulated: rows(simulated)
-                .map(|(place, line)| Simulated::parse(line).map_err(at(place)))
-                .collect::<Result<_, _>>()?,
+            entries: table::read(text)?.ok_or_else(|| (1, "the table of runs is missing".to_owned()))?,
+            restored: table::read(text)?.unwrap_or_default(),
+            rotten: table::read(text)?.unwrap_or_default(),
+            simulated: table::read(text)?.unwrap_or_default(),
         };
         let expected = ledger.render();
         if expected == text {

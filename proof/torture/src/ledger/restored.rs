@@ -1,9 +1,9 @@
 //! Lines of the ledger for restores out of the archives of runs.
 
-use super::{cells, row};
+use super::table::{Cells, Line};
 
 /// The heading of the table, and what it is about. Ledgers from before have none.
-pub(super) const TITLE: &str = "
+const TITLE: &str = "
 ## Restores
 
 Each line is a run whose cluster archived everything. Random moments were restored out of that while
@@ -11,7 +11,7 @@ faults went on and after them, and all keys compared with what had been there.
 
 ";
 
-pub(super) const HEADS: [&str; 6] =
+const HEADS: [&str; 6] =
     ["date", "commit", "seed", "moments restored", "keys compared", "failed or different"];
 
 /// The restores of a run.
@@ -31,27 +31,26 @@ pub struct Restored {
     pub broken: u64,
 }
 
-impl Restored {
-    pub(super) fn line(&self) -> String {
-        let mut cells = vec![self.date.clone(), self.commit.clone()];
-        cells.extend([self.seed, self.moments, self.keys, self.broken].map(|number| number.to_string()));
-        row(&cells)
+impl Line for Restored {
+    const TITLE: &str = TITLE;
+    const HEADS: &[&str] = &HEADS;
+
+    fn cells(&self) -> Vec<String> {
+        let numbers = [self.seed, self.moments, self.keys, self.broken];
+        [self.date.clone(), self.commit.clone()]
+            .into_iter()
+            .chain(numbers.map(|number| number.to_string()))
+            .collect()
     }
 
-    pub(super) fn parse(line: &str) -> Result<Self, String> {
-        let [date, commit, numbers @ ..] = cells::<{ HEADS.len() }>(line)?;
-        let mut numbers = HEADS.into_iter().skip(2).zip(numbers);
-        let mut next = || {
-            let (head, cell) = numbers.next().unwrap_or_default();
-            cell.parse::<u64>().map_err(|_| format!("{head} is {cell:?}"))
-        };
+    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
         Ok(Self {
-            date: date.to_owned(),
-            commit: commit.to_owned(),
-            seed: next()?,
-            moments: next()?,
-            keys: next()?,
-            broken: next()?,
+            date: cells.text(),
+            commit: cells.text(),
+            seed: cells.number()?,
+            moments: cells.number()?,
+            keys: cells.number()?,
+            broken: cells.number()?,
         })
     }
 }

@@ -1,9 +1,9 @@
 //! Lines of the ledger for short runs in which bits flip.
 
-use super::{NOTHING, cells, row};
+use super::table::{Cells, Line, optional};
 
 /// The heading of the table, and what it is about. Ledgers from before have none.
-pub(super) const TITLE: &str = "
+const TITLE: &str = "
 ## Flipped bits
 
 Each line is a short run in which bits flipped in the files of one or two of three nodes. Nobody
@@ -11,7 +11,7 @@ mended anything, unless `kvorum status` named a command.
 
 ";
 
-pub(super) const HEADS: [&str; 8] =
+const HEADS: [&str; 8] =
     ["date", "commit", "seed", "damaged nodes", "flipped", "what followed", "seconds until whole", "verdict"];
 
 /// A short run with flipped bits.
@@ -35,36 +35,33 @@ pub struct Rotten {
     pub broken: u64,
 }
 
-impl Rotten {
-    pub(super) fn line(&self) -> String {
-        row(&[
+impl Line for Rotten {
+    const TITLE: &str = TITLE;
+    const HEADS: &[&str] = &HEADS;
+
+    fn cells(&self) -> Vec<String> {
+        vec![
             self.date.clone(),
             self.commit.clone(),
             self.seed.to_string(),
             self.damaged.to_string(),
             self.flipped.clone(),
             self.followed.clone(),
-            self.mended_after.map_or_else(|| NOTHING.to_owned(), |seconds| seconds.to_string()),
+            optional(self.mended_after),
             if self.broken == 0 { "held".to_owned() } else { format!("{} broken", self.broken) },
-        ])
+        ]
     }
 
-    pub(super) fn parse(line: &str) -> Result<Self, String> {
-        let [date, commit, seed, damaged, flipped, followed, seconds, verdict] =
-            cells::<{ HEADS.len() }>(line)?;
-        let number = |head: &str, cell: &str| cell.parse::<u64>().map_err(|_| format!("{head} is {cell:?}"));
+    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
         Ok(Self {
-            date: date.to_owned(),
-            commit: commit.to_owned(),
-            seed: number("seed", seed)?,
-            damaged: number("damaged nodes", damaged)?,
-            flipped: flipped.to_owned(),
-            followed: followed.to_owned(),
-            mended_after: match seconds {
-                NOTHING => None,
-                _ => Some(number("seconds until whole", seconds)?),
-            },
-            broken: super::verdict_count(verdict)?,
+            date: cells.text(),
+            commit: cells.text(),
+            seed: cells.number()?,
+            damaged: cells.number()?,
+            flipped: cells.text(),
+            followed: cells.text(),
+            mended_after: cells.optional()?,
+            broken: super::verdict_count(&cells.text())?,
         })
     }
 }

@@ -1,11 +1,11 @@
 //! Lines of the ledger for simulated clusters.
 
-use super::{cells, row};
+use super::table::{Cells, Line};
 
 /// The heading of the table.
-pub(super) const TITLE: &str = "\n## Simulated clusters\n\n";
+const TITLE: &str = "\n## Simulated clusters\n\n";
 
-pub(super) const HEADS: [&str; 9] = [
+const HEADS: [&str; 9] = [
     "date",
     "commit",
     "first seed",
@@ -40,32 +40,30 @@ pub struct Simulated {
     pub broken: u64,
 }
 
-impl Simulated {
-    pub(super) fn line(&self) -> String {
+impl Line for Simulated {
+    const TITLE: &str = TITLE;
+    const HEADS: &[&str] = &HEADS;
+
+    fn cells(&self) -> Vec<String> {
         let numbers =
             [self.from, self.seeds, self.seconds, self.steps, self.operations, self.unknown, self.broken];
-        let mut cells = vec![self.date.clone(), self.commit.clone()];
-        cells.extend(numbers.map(|number| number.to_string()));
-        row(&cells)
+        [self.date.clone(), self.commit.clone()]
+            .into_iter()
+            .chain(numbers.map(|number| number.to_string()))
+            .collect()
     }
 
-    pub(super) fn parse(line: &str) -> Result<Self, String> {
-        let [date, commit, numbers @ ..] = cells::<{ HEADS.len() }>(line)?;
-        let mut numbers = HEADS.into_iter().skip(2).zip(numbers);
-        let mut next = || {
-            let (head, cell) = numbers.next().unwrap_or_default();
-            cell.parse::<u64>().map_err(|_| format!("{head} is {cell:?}"))
-        };
+    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
         Ok(Self {
-            date: date.to_owned(),
-            commit: commit.to_owned(),
-            from: next()?,
-            seeds: next()?,
-            seconds: next()?,
-            steps: next()?,
-            operations: next()?,
-            unknown: next()?,
-            broken: next()?,
+            date: cells.text(),
+            commit: cells.text(),
+            from: cells.number()?,
+            seeds: cells.number()?,
+            seconds: cells.number()?,
+            steps: cells.number()?,
+            operations: cells.number()?,
+            unknown: cells.number()?,
+            broken: cells.number()?,
         })
     }
 }
