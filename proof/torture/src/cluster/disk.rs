@@ -60,11 +60,6 @@ impl Disk {
         self.folder.join("data")
     }
 
-    /// True if it can lose its power and be full.
-    pub fn is_image(&self) -> bool {
-        self.image.is_some()
-    }
-
     /// Its power is lost: what is not on it now never gets there. The process that uses
     /// it must be killed next, and then [`Self::power_on`] follows.
     pub fn power_off(&self, journal: Journal) -> Result<(), HarnessError> {

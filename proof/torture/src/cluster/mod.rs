@@ -154,15 +154,6 @@ impl Cluster {
         self.nodes.get_mut(&id)
     }
 
-    /// The nodes that will stay: none that is being replaced, and none that is not yet a
-    /// member.
-    pub fn settled_ids(&self) -> Vec<NodeId> {
-        let is_changing = |id: &NodeId| {
-            self.replacements.iter().any(|change| change.old() == *id || change.new_id() == *id)
-        };
-        self.nodes.keys().copied().filter(|id| !is_changing(id)).collect()
-    }
-
     /// True if a member is being replaced.
     pub fn is_changing(&self) -> bool {
         !self.replacements.is_empty()

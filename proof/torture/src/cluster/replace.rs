@@ -45,14 +45,6 @@ pub(super) struct Replacement {
 }
 
 impl Replacement {
-    pub(super) fn old(&self) -> NodeId {
-        self.old
-    }
-
-    pub(super) fn new_id(&self) -> NodeId {
-        self.new
-    }
-
     /// True if a node is not yet a member because of this.
     pub(super) fn is_joining(&self, id: NodeId) -> bool {
         self.new == id && self.retire_at.is_none()
