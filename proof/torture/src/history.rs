@@ -118,6 +118,15 @@ pub enum Compare {
     },
 }
 
+impl Compare {
+    /// The key that is compared.
+    pub fn key(&self) -> &str {
+        let (Self::ModRevision { key, .. } | Self::CreateRevision { key, .. } | Self::Value { key, .. }) =
+            self;
+        key
+    }
+}
+
 /// One step of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -141,6 +150,14 @@ pub enum Step {
         /// The key.
         key: String,
     },
+}
+
+impl Step {
+    /// The key that it is about.
+    pub fn key(&self) -> &str {
+        let (Self::Get { key } | Self::Put { key, .. } | Self::Delete { key }) = self;
+        key
+    }
 }
 
 /// A key's record.

@@ -91,8 +91,8 @@ impl<'h> Answer<'h> {
         let before = if self.writes() { self.revision - 1 } else { self.revision };
         let held = self.compares.iter().all(|compare| holds(compare, truth, before));
         if held != self.succeeded {
-            verdict.problem((CHECK, "compare"), self.compares.first().map(compared), &[index], || {
-                let state: Vec<_> = self.compares.iter().map(compared).map(|key| truth.record(key, before)).collect();
+            verdict.problem((CHECK, "compare"), self.compares.first().map(Compare::key), &[index], || {
+                let state: Vec<_> = self.compares.iter().map(Compare::key).map(|key| truth.record(key, before)).collect();
                 format!(
                     "a transaction at revision {} was told succeeded = {}, and its compares {:?} say {held} of the \
                      state {state:?}",
@@ -103,7 +103,7 @@ impl<'h> Answer<'h> {
         // The changes of the steps before.
         let mut changed: Vec<(&str, Option<&Record>)> = Vec::new();
         for (step, result) in self.pairs() {
-            let key = step_key(step);
+            let key = step.key();
             let earlier = changed.iter().rev().find(|(other, _)| *other == key);
             let state = earlier.map_or_else(|| truth.record(key, before), |(_, record)| *record);
             match (step, result) {
@@ -146,25 +146,9 @@ pub(super) fn effect(step: &Step) -> Option<(&str, Effect<'_>)> {
     }
 }
 
-/// The key of a step.
-pub(super) fn step_key(step: &Step) -> &str {
-    match step {
-        Step::Get { key } | Step::Put { key, .. } | Step::Delete { key } => key,
-    }
-}
-
-/// The key of a compare.
-pub(super) fn compared(compare: &Compare) -> &str {
-    match compare {
-        Compare::ModRevision { key, .. }
-        | Compare::CreateRevision { key, .. }
-        | Compare::Value { key, .. } => key,
-    }
-}
-
 /// True if a compare holds of the state after a revision.
 pub(super) fn holds(compare: &Compare, truth: &Truth<'_>, revision: i64) -> bool {
-    let record = truth.record(compared(compare), revision);
+    let record = truth.record(compare.key(), revision);
     match compare {
         Compare::ModRevision { revision, .. } => record.map_or(0, |record| record.mod_revision) == *revision,
         Compare::CreateRevision { revision, .. } => {

@@ -11,10 +11,10 @@
 use std::collections::HashSet;
 
 use super::Verdict;
-use super::answer::{Answer, compared};
+use super::answer::Answer;
 use super::elements::{Fate, Lists, Touch};
 use super::graph::{Edge, Graph, Shape, Why};
-use crate::history::{Call, History, Nanos, Operation, Outcome, keys};
+use crate::history::{Call, Compare, History, Nanos, Operation, Outcome, keys};
 
 /// The checker's name.
 pub(super) const CHECK: &str = "append";
@@ -67,8 +67,8 @@ fn touches(operation: &Operation) -> bool {
     let Some(answer) = Answer::of(operation) else {
         return matches!(operation.outcome, Outcome::Unknown { .. });
     };
-    compares.iter().map(compared).any(|key| key.starts_with(keys::LIST))
-        || answer.steps.iter().any(|step| super::answer::step_key(step).starts_with(keys::LIST))
+    compares.iter().map(Compare::key).any(|key| key.starts_with(keys::LIST))
+        || answer.steps.iter().any(|step| step.key().starts_with(keys::LIST))
 }
 
 /// Adds what follows from a transaction's having seen so much of a list.

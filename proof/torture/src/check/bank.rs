@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::answer::{Answer, step_key};
+use super::answer::Answer;
 use super::truth::Truth;
-use crate::history::{Call, History, Record, keys};
+use crate::history::{Call, History, Record, Step, keys};
 
 const CHECK: &str = "bank";
 
@@ -59,7 +59,7 @@ fn accounts(history: &History) -> BTreeSet<&str> {
     let mut accounts = BTreeSet::new();
     for operation in &history.operations {
         if let Call::Txn { then, otherwise, .. } = &operation.call {
-            let steps = then.iter().chain(otherwise).map(step_key);
+            let steps = then.iter().chain(otherwise).map(Step::key);
             accounts.extend(steps.filter(|key| key.starts_with(keys::BANK)));
         }
     }

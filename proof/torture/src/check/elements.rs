@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Verdict;
-use super::answer::{Answer, compared};
+use super::answer::Answer;
 use super::append::CHECK;
 use super::graph::{Graph, Why};
 use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult, keys};
@@ -155,7 +155,7 @@ impl<'h> Lists<'h> {
 
     /// The list that a transaction's compares say it had read, if any client was told.
     fn known_old<'a>(&'a self, compares: &'a [Compare], key: &str) -> Option<&'a str> {
-        compares.iter().filter(|compare| compared(compare) == key).find_map(|compare| match compare {
+        compares.iter().filter(|compare| compare.key() == key).find_map(|compare| match compare {
             Compare::ModRevision { revision: 0, .. } | Compare::CreateRevision { revision: 0, .. } => {
                 Some("")
             }
@@ -275,7 +275,7 @@ impl<'h> Lists<'h> {
             None => then.iter().any(|step| self.shows(index, step)),
         };
         if happened {
-            for key in compares.iter().map(compared).filter(|key| key.starts_with(keys::LIST)) {
+            for key in compares.iter().map(Compare::key).filter(|key| key.starts_with(keys::LIST)) {
                 if let Some(old) = self.known_old(compares, key) {
                     add(key, old);
                 }

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use super::Verdict;
-use super::answer::{Answer, compared, step_key};
+use super::answer::Answer;
 use super::shrink;
 use super::wgl::{ABSENT, Found, Item, MAX_STATES, NEVER, State, search};
 use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult, keys};
@@ -114,7 +114,7 @@ impl<'h> Registers<'h> {
         }
         let Some(answer) = Answer::of(operation) else { return };
         for (step, result) in answer.pairs() {
-            let Some(register) = self.register(step_key(step)) else { continue };
+            let Some(register) = self.register(step.key()) else { continue };
             match (step, result) {
                 (Step::Get { .. }, StepResult::Got(Some(Record { value, mod_revision, .. }))) => {
                     register.values.insert(*mod_revision, value);
@@ -129,8 +129,8 @@ impl<'h> Registers<'h> {
 
     fn add_transaction(&mut self, index: usize, operation: &'h Operation) {
         let Call::Txn { compares, then, otherwise, local: false } = &operation.call else { return };
-        let mut touched: Vec<&str> = compares.iter().map(compared).collect();
-        touched.extend(then.iter().chain(otherwise).map(step_key));
+        let mut touched: Vec<&str> = compares.iter().map(Compare::key).collect();
+        touched.extend(then.iter().chain(otherwise).map(Step::key));
         touched.sort_unstable();
         touched.dedup();
         for key in touched {
@@ -208,11 +208,11 @@ impl<'h> Register<'h> {
         if answer.succeeded {
             item.is = self.guard(key, answer.compares);
         } else if let [compare] = answer.compares
-            && compared(compare) == key
+            && compare.key() == key
         {
             item.not = self.meaning(compare);
         }
-        for (step, result) in answer.pairs().filter(|(step, _)| step_key(step) == key) {
+        for (step, result) in answer.pairs().filter(|(step, _)| step.key() == key) {
             match (step, result) {
                 (Step::Get { .. }, StepResult::Got(record)) => {
                     let got = record.as_ref().map_or(ABSENT, |record| self.state(&record.value));
@@ -237,7 +237,7 @@ impl<'h> Register<'h> {
 
     /// The state that the compares of a key ask for, so far as it is known.
     fn guard(&mut self, key: &str, compares: &'h [Compare]) -> Option<State> {
-        compares.iter().filter(|compare| compared(compare) == key).find_map(|compare| self.meaning(compare))
+        compares.iter().filter(|compare| compare.key() == key).find_map(|compare| self.meaning(compare))
     }
 
     /// The state that a compare asks for, if clients were told what it is.
@@ -259,7 +259,7 @@ impl<'h> Register<'h> {
     /// The state that steps of unknown outcome would give the key, if any.
     fn outcome_of(&mut self, key: &str, steps: &'h [Step]) -> Option<State> {
         let mut becomes = None;
-        for step in steps.iter().filter(|step| step_key(step) == key) {
+        for step in steps.iter().filter(|step| step.key() == key) {
             match step {
                 Step::Get { .. } => {}
                 Step::Put { value, .. } => becomes = Some(self.state(value)),

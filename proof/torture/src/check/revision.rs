@@ -12,7 +12,7 @@ use super::answer::{Answer, CHECK};
 use super::floors::{Ceilings, Floor, floors};
 use super::settle::Owners;
 use super::truth::{Fact, Truth};
-use crate::history::{Call, History, Operation, Outcome, Record};
+use crate::history::{Call, History, Operation, Outcome, Record, Step};
 
 /// Judges all operations.
 pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
@@ -144,7 +144,7 @@ impl Judge<'_, '_> {
         };
         verdict.count(what, 1);
         verdict.count("revision.compares_that_failed", u64::from(!answer.succeeded));
-        let key = answer.steps.first().map(super::answer::step_key);
+        let key = answer.steps.first().map(Step::key);
         if !answer.is_well_formed() {
             verdict.problem((CHECK, "malformed"), key, &[index], || {
                 format!("the steps {:?} can't give {:?}", answer.steps, answer.results)

@@ -60,29 +60,9 @@ impl Workload {
 fn first_key(call: &Call) -> Option<&str> {
     match call {
         Call::Txn { compares, then, otherwise, .. } => {
-            let step = then.iter().chain(otherwise).next().map(|step| match step {
-                Step::Get { key } | Step::Put { key, .. } | Step::Delete { key } => key.as_str(),
-            });
-            step.or_else(|| {
-                compares.first().map(|compare| match compare {
-                    Compare::ModRevision { key, .. }
-                    | Compare::CreateRevision { key, .. }
-                    | Compare::Value { key, .. } => key.as_str(),
-                })
-            })
+            then.iter().chain(otherwise).map(Step::key).chain(compares.iter().map(Compare::key)).next()
         }
         Call::SeedWrite { key, .. } | Call::SeedRead { key } => Some(key),
-    }
-}
-
-/// True if a call may change something.
-fn may_write(call: &Call) -> bool {
-    match call {
-        Call::Txn { then, otherwise, .. } => {
-            then.iter().chain(otherwise).any(|step| !matches!(step, Step::Get { .. }))
-        }
-        Call::SeedWrite { .. } => true,
-        Call::SeedRead { .. } => false,
     }
 }
 
@@ -299,7 +279,7 @@ fn columns(operations: &[Operation], span: Nanos, width: Nanos) -> Vec<Column> {
             if let Some(count) = column.by_workload.get_mut(workload as usize) {
                 *count += 1;
             }
-            let times = if may_write(&operation.call) { writes } else { reads };
+            let times = if operation.call.only_reads() { reads } else { writes };
             times.push(operation.ended.saturating_sub(operation.begun));
         }
     }

@@ -89,10 +89,8 @@ pub(super) fn told(operation: &Operation, only: Option<&str>) -> String {
                 Call::Txn { otherwise, .. } => otherwise,
                 Call::SeedWrite { .. } | Call::SeedRead { .. } => &[],
             };
-            let parts = steps.iter().zip(results).filter_map(|(step, result)| {
-                let (Step::Get { key } | Step::Put { key, .. } | Step::Delete { key }) = step;
-                wanted(key, only).then(|| named(key, only, &result_text(result)))
-            });
+            let parts = steps.iter().zip(results).filter(|(step, _)| wanted(step.key(), only));
+            let parts = parts.map(|(step, result)| named(step.key(), only, &result_text(result)));
             let text = joined(parts.collect());
             let held = if *succeeded { "" } else { "did not hold; " };
             format!("@{revision} {held}{text}").trim_end_matches([' ', ';']).to_owned()

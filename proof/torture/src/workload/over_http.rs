@@ -65,14 +65,14 @@ fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(
         [] => None,
         [
             Compare::ModRevision { key, revision } | Compare::CreateRevision { key, revision: revision @ 0 },
-        ] if key == step_key(step) => Some(if *revision == 0 {
+        ] if key == step.key() => Some(if *revision == 0 {
             ("if-none-match", "*".to_owned())
         } else {
             ("if-match", format!("\"{revision}\""))
         }),
         _ => return None,
     };
-    let path = format!("/v1/kv/{}", step_key(step));
+    let path = format!("/v1/kv/{}", step.key());
     let (route, question) = match step {
         // A condition of a get means something else.
         Step::Get { .. } if condition.is_some() => return None,
@@ -94,12 +94,6 @@ fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(
         None => question,
     };
     Some((route, question))
-}
-
-fn step_key(step: &Step) -> &str {
-    match step {
-        Step::Get { key } | Step::Put { key, .. } | Step::Delete { key } => key,
-    }
 }
 
 fn txn(

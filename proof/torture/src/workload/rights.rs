@@ -336,9 +336,7 @@ fn overheard(at: Nanos, value: &str, bans: &[Ban]) -> Option<String> {
 
 fn is_about(call: &Call, prefix: &str) -> bool {
     let Call::Txn { then, .. } = call else { return false };
-    then.iter().any(|step| match step {
-        Step::Get { key } | Step::Put { key, .. } | Step::Delete { key } => key.starts_with(prefix),
-    })
+    then.iter().any(|step| step.key().starts_with(prefix))
 }
 
 fn told<'w>(result: &StepResult, written: &'w [String]) -> Option<&'w String> {

@@ -3,7 +3,7 @@
 
 use kvorum_rig::dice::Dice;
 
-use super::super::answer::{Answer, step_key};
+use super::super::answer::Answer;
 use super::super::truth::events_of;
 use crate::history::{
     Call, Compare, Event, History, Operation, Outcome, Record, Step, StepResult, WatchNote,
@@ -79,7 +79,7 @@ pub(super) fn stale_read(history: &mut History, dice: &mut Dice) -> Option<()> {
     let (index, floor) = pick(dice, choices)?;
     let older = 1 + dice.below((floor - 1) as usize) as i64;
     let Call::Txn { then, .. } = history.operations[index].call.clone() else { return None };
-    let states = then.iter().map(|step| StepResult::Got(state_at(history, step_key(step), older)));
+    let states = then.iter().map(|step| StepResult::Got(state_at(history, step.key(), older)));
     let states: Vec<StepResult> = states.collect();
     let (revision, results) = results(&mut history.operations[index])?;
     (*revision, *results) = (older, states);

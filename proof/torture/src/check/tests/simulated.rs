@@ -14,7 +14,8 @@ use super::model::{
 };
 use super::{assert_sound, check};
 use crate::history::{
-    Call, Compare, Event, History, Holding, Nanos, Outcome, Record, StepResult, WatchLog, WatchNote, Way,
+    Call, Compare, Event, History, Holding, Nanos, Outcome, Record, Step, StepResult, WatchLog, WatchNote,
+    Way,
 };
 
 /// The next event.
@@ -126,7 +127,7 @@ impl Simulation {
         let outcome = match &call {
             Call::Txn { then, local: true, .. } => {
                 let revision = (model.revision - self.dice.below(6) as i64).max(1);
-                let keys: Vec<&str> = then.iter().map(super::super::answer::step_key).collect();
+                let keys: Vec<&str> = then.iter().map(Step::key).collect();
                 model.run_local(&keys, revision)
             }
             Call::Txn { .. } | Call::SeedWrite { .. } | Call::SeedRead { .. } => model.run(&call, now),
@@ -153,7 +154,7 @@ impl Simulation {
         {
             for (step, result) in (if *succeeded { then } else { otherwise }).iter().zip(results) {
                 if let StepResult::Got(record) = result {
-                    let key = super::super::answer::step_key(step).to_owned();
+                    let key = step.key().to_owned();
                     self.known[client].insert(key, record.clone());
                 }
                 if let crate::history::Step::Put { key, lease: Some(lease), .. } = step
