@@ -3,7 +3,8 @@
 //!
 //! A [`Command`] is encoded once, by the node that takes the request, into a
 //! [`Proposal`]. Those bytes travel to the leader, through the log and to every
-//! replica unchanged and are decoded when they are applied. Commands carry no
+//! replica unchanged. They are decoded where they are applied, and once before by a leader
+//! that another node has forwarded them to, which may be of a newer release. Commands carry no
 //! clock of the node that applies them: where time matters, the proposer's time
 //! is part of the command, so that every replica reads the same one.
 
@@ -15,6 +16,7 @@ use twox_hash::XxHash3_64;
 
 use crate::access::{AccessChange, Author};
 use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::config::CallKind;
 
 mod alarm;
 mod entry;
@@ -162,53 +164,107 @@ pub enum Write {
     Member(MemberChange),
 }
 
+/// The needs of a kind of write. Everything that treats kinds differently, short of encoding and applying
+/// them, goes by these.
+#[derive(Debug, Clone, Copy)]
+pub struct Traits<'a> {
+    /// The rights that its author needs, and the sizes that it must keep.
+    pub subject: Subject<'a>,
+    /// Its effect on the data, by which alarms and full disks refuse it.
+    pub effect: Effect,
+    /// The calls among which it takes a place.
+    pub calls: CallKind,
+    /// The feature level at which a release first understood all that is in it. A new kind of write,
+    /// operation, condition or alarm, and a new field of one, needs the next level; what was there before is
+    /// written as before.
+    pub level: u8,
+    /// Whether it is proposed again when its fate is unknown.
+    pub is_repeated: bool,
+}
+
+/// The thing that a write is about.
+#[derive(Debug, Clone, Copy)]
+pub enum Subject<'a> {
+    /// One key.
+    Key {
+        /// The key.
+        key: &'a Bytes,
+        /// The length of its new value.
+        value_bytes: usize,
+        /// The lease that it is attached to; zero is none.
+        lease: i64,
+    },
+    /// The keys of a transaction.
+    Txn(&'a Txn),
+    /// A lease that is to be, which any known user may have.
+    NewLease,
+    /// A lease, with the keys that are attached to it.
+    Lease(i64),
+    /// The store as a whole, which needs the role `root`.
+    Store,
+    /// The business of nodes, which alone make such a write: of what they see themselves, of many callers'
+    /// renewals, who were asked one by one, of a password that was right, and of a change of the members that
+    /// was allowed.
+    Nodes,
+}
+
+/// The effect of a write on the data, from the least that it asks of a disk to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Effect {
+    /// It has none, so no alarm refuses it. Who may do what is no data, and is needed most when something is
+    /// wrong; a tick of leases says itself what it leaves alone.
+    None,
+    /// It gives history up, which is done on a full disk too.
+    Compacts,
+    /// It removes keys, which are kept until they are compacted. A transaction may add some too.
+    Changes,
+    /// It stores something.
+    Adds,
+}
+
 impl Write {
-    /// Whether it may add data, for which there must be room.
-    pub fn may_add(&self) -> bool {
-        match self {
-            Self::Put { .. } | Self::LeaseGrant { .. } => true,
-            Self::Txn(txn) => txn.may_put(),
-            Self::Delete { .. }
-            | Self::Compact { .. }
-            | Self::LeaseRevoke { .. }
+    /// The table of commands.
+    pub fn traits(&self) -> Traits<'_> {
+        use CallKind::{Administration, Writes};
+        use Subject::{Key, Lease, NewLease, Nodes, Store};
+        let (subject, effect, calls, level) = match self {
+            Self::Put { key, value, lease } => {
+                (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes, 1)
+            }
+            Self::Delete { key } => (Key { key, value_bytes: 0, lease: 0 }, Effect::Changes, Writes, 1),
+            Self::Txn(txn) => (Subject::Txn(txn), Effect::Changes, Writes, 1),
+            Self::LeaseGrant { .. } => (NewLease, Effect::Adds, Writes, 1),
+            Self::LeaseRevoke { id } => (Lease(*id), Effect::Changes, Administration, 1),
+            Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration, 1),
+            Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. } => {
+                (Store, Effect::None, Administration, 1)
+            }
+            Self::Alarm { kind: AlarmKind::LowDisk, .. }
             | Self::LeaseRenew { .. }
             | Self::LeaseTick { .. }
-            | Self::Alarm { .. }
-            | Self::FeatureLevel { .. }
-            | Self::BumpRevision { .. }
-            | Self::Access(_)
-            | Self::Login { .. }
-            | Self::Quota(_)
-            | Self::Member(_) => false,
-        }
+            | Self::FeatureLevel { .. } => (Nodes, Effect::None, Administration, 1),
+            Self::Access(_) => (Store, Effect::None, Administration, NAMED_LEVEL),
+            Self::Login { .. } => (Nodes, Effect::None, Administration, NAMED_LEVEL),
+            Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
+                (Store, Effect::None, Administration, QUOTA_LEVEL)
+            }
+            Self::Quota(QuotaChange::Count { .. }) => (Nodes, Effect::None, Administration, QUOTA_LEVEL),
+            Self::Member(_) => (Nodes, Effect::None, Administration, CARD_LEVEL),
+        };
+        // To renew twice does no harm.
+        Traits { subject, effect, calls, level, is_repeated: matches!(self, Self::LeaseRenew { .. }) }
+    }
+
+    /// Whether it may add data, for which there must be room.
+    pub fn may_add(&self) -> bool {
+        let Traits { subject, effect, .. } = self.traits();
+        effect == Effect::Adds || matches!(subject, Subject::Txn(txn) if txn.may_put())
     }
 
     /// Roughly how many bytes it takes as encoded, if that is much.
     fn size_hint(&self) -> usize {
         const REST: usize = 64;
         if let Self::Put { key, value, .. } = self { REST + key.len() + value.len() } else { REST }
-    }
-
-    /// The feature level that it needs: of all that is in it, the highest at which a release
-    /// first understood it. A new kind of write, operation, condition or alarm, and a new
-    /// field of one, needs the next level; what was there before is written as before.
-    fn feature_level(&self) -> u8 {
-        match self {
-            Self::Put { .. }
-            | Self::Delete { .. }
-            | Self::Txn(_)
-            | Self::Compact { .. }
-            | Self::LeaseGrant { .. }
-            | Self::LeaseRevoke { .. }
-            | Self::LeaseRenew { .. }
-            | Self::LeaseTick { .. }
-            | Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::LowDisk | AlarmKind::Corrupt, .. }
-            | Self::FeatureLevel { .. }
-            | Self::BumpRevision { .. } => 1,
-            Self::Access(_) | Self::Login { .. } => NAMED_LEVEL,
-            Self::Quota(_) => QUOTA_LEVEL,
-            Self::Member(_) => CARD_LEVEL,
-        }
     }
 }
 
@@ -279,8 +335,8 @@ impl Command {
     /// The feature level that it needs.
     fn feature_level(&self) -> u8 {
         match self.author {
-            Author::Anyone => self.write.feature_level(),
-            Author::Operator | Author::User { .. } => self.write.feature_level().max(NAMED_LEVEL),
+            Author::Anyone => self.write.traits().level,
+            Author::Operator | Author::User { .. } => self.write.traits().level.max(NAMED_LEVEL),
         }
     }
 

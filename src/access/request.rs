@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::command::{AlarmKind, Command, Op, QuotaChange, Txn, Write};
+use crate::command::{Command, Op, Subject, Txn, Write};
 use crate::keyspace::KeyRange;
 use crate::mutants::Mutant;
 
@@ -120,44 +120,24 @@ impl<'a> Request<'a> {
 }
 
 fn of_command<'a, E>(command: &Command, may: &mut dyn FnMut(Need<'a>) -> Result<(), E>) -> Result<(), E> {
-    match &command.write {
-        Write::Put { key, value: _, lease } => {
+    match command.write.traits().subject {
+        Subject::Key { key, value_bytes: _, lease } => {
             let key = KeyRange::One(key.clone());
             // Its refusal tells of the key.
             if command.condition.is_some() {
                 may(Need::Read(key.clone()))?;
             }
             may(Need::Write(key))?;
-            of_lease(*lease, may)
+            of_lease(lease, may)
         }
-        Write::Delete { key } => {
-            let key = KeyRange::One(key.clone());
-            if command.condition.is_some() {
-                may(Need::Read(key.clone()))?;
-            }
-            may(Need::Write(key))
-        }
-        Write::Txn(txn) => of_txn(txn, may),
-        Write::LeaseGrant { .. } => may(Need::Known),
-        Write::LeaseRevoke { id } => {
+        Subject::Txn(txn) => of_txn(txn, may),
+        Subject::NewLease => may(Need::Known),
+        Subject::Lease(id) => {
             may(Need::Known)?;
-            may(Need::WriteOfLease(*id))
+            may(Need::WriteOfLease(id))
         }
-        Write::Compact { .. }
-        | Write::BumpRevision { .. }
-        | Write::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. }
-        | Write::Access(_)
-        | Write::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => may(Need::Root),
-        // Nodes alone make these: of what they see themselves, of many callers' renewals, who were
-        // asked one by one, of a password that was right, and of a change of the members that was
-        // allowed.
-        Write::LeaseRenew { .. }
-        | Write::LeaseTick { .. }
-        | Write::Alarm { kind: AlarmKind::LowDisk, .. }
-        | Write::FeatureLevel { .. }
-        | Write::Login { .. }
-        | Write::Quota(QuotaChange::Count { .. })
-        | Write::Member(_) => Ok(()),
+        Subject::Store => may(Need::Root),
+        Subject::Nodes => Ok(()),
     }
 }
 

@@ -33,7 +33,7 @@ use self::readiness::{Lookout, Readiness};
 use self::token_clock::TokenClock;
 use self::view::{View, why_no_leader};
 use self::write_queue::{Answer, WriteQueue};
-use crate::command::{Outcome, Proposal};
+use crate::command::{Command, Outcome, Proposal, Write};
 use crate::deadline::Deadline;
 use crate::edge::inflight::InflightBytes;
 use crate::error::Error;
@@ -41,7 +41,7 @@ use crate::local::LocalNode;
 use crate::openraft_network::forward::ForwardError;
 
 /// The first pause before asking again when nothing new is known of the leader.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The longest one.
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
@@ -150,6 +150,20 @@ impl Consensus {
             }
         })
         .await
+    }
+
+    /// Commits and applies a write of the node's own, which takes no client's place.
+    pub(crate) async fn commit_own(&self, write: Write) -> Result<Outcome, Error> {
+        let (is_repeated, deadline) = (write.traits().is_repeated, self.node.deadline());
+        let proposal = Command::of(write).encode();
+        loop {
+            match self.commit(&proposal, deadline).await {
+                Err(Error::Unknown { .. }) if is_repeated && Instant::now() + RETRY_PAUSE < deadline.at => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                committed => return committed,
+            }
+        }
     }
 
     /// Tries `attempt` until it succeeds, its fate is unknown, or time is up.

@@ -10,12 +10,10 @@ pub(crate) mod renewals;
 
 use std::sync::{Arc, Weak};
 
-use tokio::time::Instant;
-
 use self::lessor::Leader;
 use self::renewals::{Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
-use crate::consensus::{Consensus, RETRY_PAUSE};
+use crate::consensus::Consensus;
 use crate::error::Error;
 use crate::local::LocalNode;
 use crate::metrics::Counter;
@@ -64,27 +62,17 @@ impl Renew for Weak<Leases> {
             return Err(Error::Unknown { reason: "the node is stopping".to_owned() });
         };
         let asked = ids.len();
-        let proposal = Command::of(Write::LeaseRenew { ids }).encode();
-        let deadline = leases.node.deadline();
-        loop {
-            match leases.consensus.commit(&proposal, deadline).await {
-                Ok(Outcome { revision, result: OutcomeResult::LeasesRenewed { ttls } })
-                    if ttls.len() == asked =>
-                {
-                    leases.renewed.add(asked);
-                    return Ok(Renewed { revision, ttls });
-                }
-                Ok(Outcome { revision, result: OutcomeResult::Rejected(rejection) }) => {
-                    return Err(leases.node.refusal(rejection, revision));
-                }
-                Ok(_) => return Err(leases.node.unexpected("a keep-alive")),
-                // To renew twice does no harm.
-                Err(Error::Unknown { .. }) if Instant::now() + RETRY_PAUSE < deadline.at => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                Err(error) => return Err(error),
-            }
+        let Outcome { revision, result } = leases.consensus.commit_own(Write::LeaseRenew { ids }).await?;
+        if let OutcomeResult::Rejected(rejection) = result {
+            return Err(leases.node.refusal(rejection, revision));
         }
+        if let OutcomeResult::LeasesRenewed { ttls } = result
+            && ttls.len() == asked
+        {
+            leases.renewed.add(asked);
+            return Ok(Renewed { revision, ttls });
+        }
+        Err(leases.node.unexpected("a keep-alive"))
     }
 }
 

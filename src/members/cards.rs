@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::Members;
 use crate::NodeId;
-use crate::command::{CARD_LEVEL, Command, MemberCard, MemberChange, Write, place_of};
+use crate::command::{CARD_LEVEL, MemberCard, MemberChange, Write, place_of};
 use crate::consensus::view::View;
 use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
@@ -92,9 +92,7 @@ impl Members {
     }
 
     async fn change_card(&self, change: MemberChange) {
-        // It takes no client's place among the writes.
-        let proposal = Command::of(Write::Member(change)).encode();
-        if let Err(error) = self.consensus.commit(&proposal, self.node.deadline()).await {
+        if let Err(error) = self.consensus.commit_own(Write::Member(change)).await {
             tracing::debug!(%error, "the card of a member is not changed yet; it is tried again");
         }
     }

@@ -13,7 +13,7 @@ use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Members;
-use crate::command::{Command, Write};
+use crate::command::Write;
 use crate::consensus::view::View;
 
 /// Pause between two looks at who runs which release.
@@ -52,9 +52,7 @@ impl Members {
         if level <= self.node.feature_level() {
             return;
         }
-        // It takes no client's place among the writes.
-        let raising = Command::of(Write::FeatureLevel { term, level }).encode();
-        match self.consensus.commit(&raising, self.node.deadline()).await {
+        match self.consensus.commit_own(Write::FeatureLevel { term, level }).await {
             Ok(_) => tracing::info!(level, "all members run a release that understands this feature level"),
             Err(error) => tracing::debug!(%error, "the feature level is not raised yet"),
         }

@@ -3,7 +3,6 @@
 use tokio::time::Instant;
 
 use super::Service;
-use super::check::{check_key, check_value};
 use crate::command::{Command, Outcome, OutcomeResult, Proposal, Write};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -33,42 +32,10 @@ impl Service {
         self.upkeep.refuse_beyond_quota(command, deadline).await?;
         let outcome = self.consensus.commit(&proposal, deadline).await?;
         self.consensus.backlog.count_answered(1);
-        match outcome.result {
-            OutcomeResult::Rejected(rejection) => Err(self.node.refusal(rejection, outcome.revision)),
-            OutcomeResult::Nothing
-            | OutcomeResult::Put { .. }
-            | OutcomeResult::Deleted { .. }
-            | OutcomeResult::Txn(_)
-            | OutcomeResult::Compacted
-            | OutcomeResult::LeaseGranted { .. }
-            | OutcomeResult::LeaseRevoked { .. }
-            | OutcomeResult::LeasesRenewed { .. }
-            | OutcomeResult::Alarm { .. } => Ok(outcome),
+        if let OutcomeResult::Rejected(rejection) = outcome.result {
+            return Err(self.node.refusal(rejection, outcome.revision));
         }
-    }
-
-    pub(super) fn check_limits(&self, command: &Command) -> Result<(), Error> {
-        let limits = self.node.limits();
-        let (key, value) = match &command.write {
-            Write::Put { key, value, .. } => (key, value.len()),
-            Write::Delete { key } => (key, 0),
-            // Checked by whoever makes them; only a transaction's size is left.
-            Write::Txn(_)
-            | Write::Compact { .. }
-            | Write::LeaseGrant { .. }
-            | Write::LeaseRevoke { .. }
-            | Write::LeaseRenew { .. }
-            | Write::LeaseTick { .. }
-            | Write::Alarm { .. }
-            | Write::FeatureLevel { .. }
-            | Write::BumpRevision { .. }
-            | Write::Access(_)
-            | Write::Login { .. }
-            | Write::Quota(_)
-            | Write::Member(_) => return Ok(()),
-        };
-        check_key(key, limits)?;
-        check_value(value, limits)
+        Ok(outcome)
     }
 
     /// Refuses what members of an older release could not apply. In a cluster that has just been

@@ -27,7 +27,7 @@ pub(super) use self::tokens::{remembers, token_clock};
 use crate::access::{AccessRefusal, Request};
 use crate::codec::DecodeError;
 use crate::command::{
-    Alarm, AlarmKind, Command, Condition, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
+    Alarm, AlarmKind, Command, Condition, Effect, MAX_BUMPED_REVISION, Op, Outcome, OutcomeResult, Proposal,
     Rejection, Write,
 };
 use crate::error::StorageError;
@@ -108,23 +108,7 @@ pub fn reads_the_past(command: &Command) -> bool {
             Op::Put(_) | Op::Delete(_) => false,
         })
     }
-    match &command.write {
-        Write::Txn(txn) => any_past(&txn.success) || any_past(&txn.failure),
-        Write::Put { .. }
-        | Write::Delete { .. }
-        | Write::Compact { .. }
-        | Write::LeaseGrant { .. }
-        | Write::LeaseRevoke { .. }
-        | Write::LeaseRenew { .. }
-        | Write::LeaseTick { .. }
-        | Write::Alarm { .. }
-        | Write::FeatureLevel { .. }
-        | Write::BumpRevision { .. }
-        | Write::Access(_)
-        | Write::Login { .. }
-        | Write::Quota(_)
-        | Write::Member(_) => false,
-    }
+    matches!(&command.write, Write::Txn(txn) if any_past(&txn.success) || any_past(&txn.failure))
 }
 
 /// Applies `command` inside `session` and answers what happened.
@@ -154,25 +138,7 @@ pub fn apply(
 /// Why a raised alarm forbids `write`, if one does: without room for more, what
 /// stores something; with data that may be damaged, every change of it.
 fn why_alarmed(session: &WriteSession<'_>, write: &Write) -> Option<Rejection> {
-    let changes = match write {
-        Write::Put { .. }
-        | Write::LeaseGrant { .. }
-        | Write::Txn(_)
-        | Write::Delete { .. }
-        | Write::Compact { .. }
-        | Write::LeaseRevoke { .. }
-        | Write::BumpRevision { .. } => true,
-        // A tick says itself what it leaves alone.
-        Write::LeaseRenew { .. }
-        | Write::LeaseTick { .. }
-        | Write::Alarm { .. }
-        | Write::FeatureLevel { .. }
-        // Who may do what is no data, and is needed most when something is wrong.
-        | Write::Access(_)
-        | Write::Login { .. }
-        | Write::Quota(_)
-        | Write::Member(_) => false,
-    };
+    let changes = write.traits().effect != Effect::None;
     if changes && let Some(Alarm { member, .. }) = session.alarm_of(AlarmKind::Corrupt) {
         return Some(Rejection::Corrupt { member });
     }

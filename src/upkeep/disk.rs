@@ -15,7 +15,8 @@ use openraft::Instant as _;
 use tokio::time::Instant;
 
 use super::Upkeep;
-use crate::command::{Alarm, AlarmKind, Command, Write};
+use crate::command::{Alarm, AlarmKind, Command, Effect, Write};
+use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::store::Level;
@@ -153,10 +154,7 @@ impl Upkeep {
     }
 
     async fn set_low_disk(&self, member: NodeId, raised: bool) -> Result<(), Error> {
-        let command = Command::of(Write::Alarm { kind: AlarmKind::LowDisk, member, raised });
-        let deadline = self.node.deadline();
-        // Not among clients' writes, which may take all places.
-        self.consensus.commit(&command.encode(), deadline).await.map(drop)
+        self.consensus.commit_own(Write::Alarm { kind: AlarmKind::LowDisk, member, raised }).await.map(drop)
     }
 
     /// As the leader, disarms what members that are gone can't disarm themselves.
@@ -195,12 +193,7 @@ impl Upkeep {
         }
         // A node that lags could refuse what was carried out meanwhile. If nobody tells how
         // things stand, the log has the last word.
-        if self
-            .consensus
-            .wait_for(crate::consensus::consistency::Consistency::Linearizable, deadline)
-            .await
-            .is_err()
-        {
+        if self.consensus.wait_for(Consistency::Linearizable, deadline).await.is_err() {
             return Ok(());
         }
         match self.who_lacks_room(&command.write) {
@@ -221,23 +214,7 @@ impl Upkeep {
         {
             return Some(member);
         }
-        let needs_some = match write {
-            Write::Put { .. }
-            | Write::Delete { .. }
-            | Write::Txn(_)
-            | Write::LeaseGrant { .. }
-            | Write::LeaseRevoke { .. } => true,
-            Write::Compact { .. }
-            | Write::LeaseRenew { .. }
-            | Write::LeaseTick { .. }
-            | Write::Alarm { .. }
-            | Write::FeatureLevel { .. }
-            | Write::BumpRevision { .. }
-            | Write::Access(_)
-            | Write::Login { .. }
-            | Write::Quota(_)
-            | Write::Member(_) => false,
-        };
+        let needs_some = write.traits().effect >= Effect::Changes;
         (needs_some && self.node.space.level() == Level::Critical).then(|| self.node.id())
     }
 }

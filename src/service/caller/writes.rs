@@ -2,11 +2,12 @@
 
 use super::Caller;
 use crate::access::{AccessRefusal, Author, Request};
-use crate::command::{AlarmKind, Command, Outcome, Write};
+use crate::command::{AlarmKind, Command, Outcome, Subject};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::edge::load::Place;
 use crate::error::Error;
+use crate::service::check::{check_key, check_value};
 
 impl Caller {
     /// Commits and applies `command` and returns what it did.
@@ -16,7 +17,11 @@ impl Caller {
     /// cluster can't carry it out. [`Error::Unknown`] alone means that it may still
     /// happen; with any other error it certainly does not.
     pub async fn write(&self, command: Command) -> Result<Outcome, Error> {
-        self.service.check_limits(&command)?;
+        // All others are checked by the calls that make them.
+        if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
+            check_key(key, self.limits())?;
+            check_value(value_bytes, self.limits())?;
+        }
         let author = self.begin_write(&command).await?;
         let entered = self.enter_write(&command, &author);
         let _place = entered.inspect_err(|refusal| self.service.stats.refuse_write(refusal))?;
@@ -38,15 +43,9 @@ impl Caller {
     /// A place for a write, unless it would be answered too late. Writes that give room back while there
     /// is none never want for one.
     fn enter_write(&self, command: &Command, author: &Author) -> Result<Place<'_>, Error> {
-        let changes_keys = matches!(
-            command.write,
-            Write::Put { .. } | Write::Delete { .. } | Write::Txn(_) | Write::LeaseGrant { .. }
-        );
-        if !changes_keys {
-            return self.enter(CallKind::Administration, author);
-        }
-        if self.goes_on {
-            return self.enter(CallKind::Writes, author);
+        let calls = command.write.traits().calls;
+        if calls != CallKind::Writes || self.goes_on {
+            return self.enter(calls, author);
         }
         // One whose caller has no patience for all those before it would only end with an unknown fate, and hold
         // up the others.
