@@ -16,11 +16,11 @@ use actix_web::http::header::{self, HeaderName, HeaderValue};
 
 use super::connection::Connection;
 use super::error::Failure;
-use super::raft;
 use crate::config::ConsoleMode;
 use crate::edge::descriptors::Party;
 use crate::edge::origins::{Allowed, CONSOLE, Header, Origin, Origins, ReadsOnly, refuse_pages};
 use crate::error::Error;
+use crate::service::peers::PATHS;
 
 /// The header by which the console says that a request is its own.
 const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE.0);
@@ -76,7 +76,7 @@ impl Entrance {
         connection: Option<&Rc<Connection>>,
     ) -> Result<Admission, Response<BoxBody>> {
         let path = routed_path(request);
-        let is_for_peers = self.party == Party::Peer || raft::PATHS.contains(&&*path);
+        let is_for_peers = self.party == Party::Peer || PATHS.contains(&&*path);
         if let Some(connection) = connection {
             check_handshake(connection, is_for_peers)?;
         }

@@ -14,6 +14,7 @@
 pub mod caller;
 mod login;
 pub mod metrics;
+pub mod peers;
 mod prefix_load;
 pub mod probes;
 mod stats;

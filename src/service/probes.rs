@@ -1,12 +1,11 @@
 //! The calls that need no caller: the state of the node as probes and headers tell it, and its set-up.
 
-use super::Service;
-
 use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::Service;
 use crate::NodeId;
 use crate::command::{Alarm, Idempotency};
 use crate::config::Limits;
@@ -15,13 +14,7 @@ use crate::consensus::readiness::Contact;
 use crate::deadline::Deadline;
 use crate::edge::visits::Visits;
 use crate::error::Error;
-use crate::members::greeting::{Greeting, Introduction};
-use crate::members::join_request::Application;
 use crate::metrics::Figures;
-use crate::openraft_network::forward::{
-    ForwardRequest, ForwardResponse, ManageError, ManageRequest, ManageResponse,
-};
-use crate::openraft_network::inbound::Sender;
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;
@@ -137,36 +130,9 @@ impl Service {
         self.consensus.lost(limit)
     }
 
-    /// Carries out what a peer forwarded. Never forwards again.
-    pub async fn handle_forwarded(&self, sender: Sender, request: ForwardRequest) -> ForwardResponse {
-        self.consensus.handle_forwarded(sender, request).await
-    }
-
     /// The URLs at which clients reach the members over HTTP, as far as this node knows them.
     pub fn http_urls(&self) -> Vec<String> {
         self.members.http_urls()
-    }
-
-    /// Accepts an invitation, if `greeting` has one, and says who this node is.
-    pub async fn introduce(&self, greeting: Greeting) -> Result<Introduction, Error> {
-        self.members.introduce(greeting).await
-    }
-
-    /// Has the leader take a node in that asks for it.
-    pub async fn take_in(&self, application: Application) -> ManageResponse {
-        self.members.take_in(application).await
-    }
-
-    /// Carries out a management call that a peer forwarded. Never forwards again.
-    pub async fn handle_management(&self, request: ManageRequest) -> ManageResponse {
-        let done = if let ManageRequest::Fingerprint { at } = request {
-            Ok(ManageResponse::Fingerprint(self.upkeep.integrity.fingerprint(at).await))
-        } else if let ManageRequest::SendState { to, past } = request {
-            self.upkeep.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
-        } else {
-            self.members.manage_here(request, self.node.patience()).await
-        };
-        done.unwrap_or_else(|error| ManageResponse::Failed(ManageError::from_error(self.node.id(), error)))
     }
 
     /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
@@ -186,7 +152,7 @@ impl Service {
     ///
     /// # Errors
     /// When no leader says how far the log goes, or this node does not get there in time.
-    pub async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
+    pub(super) async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
         let is_asked = self.node.secret().is_some() || self.node.store.rules().is_enabled();
         if is_asked || self.is_leader() {
             return Ok(());

@@ -21,12 +21,13 @@ use hyper::{Request, Response, StatusCode};
 use kvorum::NodeId;
 use kvorum::openraft_network::carrier::Lost;
 use kvorum::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
+use kvorum::service::peers::PeerAnswer;
 use kvorum::simulation::{Handle, current_node};
 use kvorum_torture::dice::Dice;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::peer::{self, Answer, Doors};
+use crate::peer::{self, Doors};
 use crate::trace;
 
 /// Pieces on their way on one connection.
@@ -329,12 +330,12 @@ async fn serve(
         return;
     }
     match answer {
-        Answer::Whole(body) => {
+        PeerAnswer::Whole(body) | PeerAnswer::Held(body, _) => {
             wire.send_along(body).await;
             wire.end_along().await;
             return;
         }
-        Answer::Stream(mut pieces) => {
+        PeerAnswer::Stream(mut pieces, _) => {
             while let Some(piece) = pieces.recv().await {
                 if !wire.send(piece).await {
                     return;
