@@ -223,7 +223,7 @@ pub async fn start_replica(
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.upkeep.integrity);
-    Ok(Replica { integrity, consensus, members, service, raft, log, store, inbound, inflight })
+    Ok(Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight })
 }
 
 /// Opens the state. One that is damaged, and could not be made anew, may stand still until the node is sent

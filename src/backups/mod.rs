@@ -34,19 +34,19 @@ const EXPORTS_AT_ONCE: usize = 2;
 
 /// This node's part in backups.
 pub(crate) struct Backups {
-    pub(super) node: Arc<LocalNode>,
-    pub(super) consensus: Arc<Consensus>,
+    node: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
     /// The members, whom a snapshot for etcd lists.
-    pub(super) members: Arc<Members>,
+    members: Arc<Members>,
     /// When this node had reached which revision.
     pub(crate) moments: Moments,
     /// How far the archive has come, if there is one.
     pub(crate) archivist: Arc<Progress>,
     /// Looks at the archive.
-    pub(super) surveys: Arc<Surveys>,
+    surveys: Arc<Surveys>,
     /// The places of copies that are being made or read.
     exports: Arc<Semaphore>,
-    pub(super) started: Instant,
+    started: Instant,
 }
 
 impl Backups {

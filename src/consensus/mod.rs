@@ -245,7 +245,7 @@ impl Consensus {
 ///
 /// The pauses grow as long as the view stays the same. Thousands of writes that all ask again
 /// every few milliseconds would take time from a leader that has to find its majority again.
-pub(super) async fn wait_to_retry(
+pub(crate) async fn wait_to_retry(
     view: &mut watch::Receiver<View>,
     pause: Duration,
     deadline: Instant,

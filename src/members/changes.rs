@@ -202,10 +202,10 @@ impl Members {
         let _members = self.joining.lock().await;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {
-                self.add_learner_here(id, &addr, votes, patience).await?
+                self.add_learner_here(id, &addr, votes, patience).await?;
             }
             ManageRequest::TakeIn { id, addr, votes } => {
-                self.take_in_here(id, &addr, votes, patience).await?
+                self.take_in_here(id, &addr, votes, patience).await?;
             }
             ManageRequest::ChangeMembership { voters, force } => {
                 self.change_voters_here(voters, force, patience).await?;

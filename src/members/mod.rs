@@ -45,15 +45,15 @@ pub struct Members {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) consensus: Arc<Consensus>,
     /// The cluster that this node began to found.
-    pub(super) founding: OnceLock<ClusterId>,
+    founding: OnceLock<ClusterId>,
     /// One change of the membership at a time on the leader.
-    pub(super) changing: tokio::sync::Mutex<()>,
+    changing: tokio::sync::Mutex<()>,
     /// Held while the members are asked for their releases, and while there may be another one.
-    pub(super) joining: tokio::sync::Mutex<()>,
-    pub(super) client_addrs: ClientAddrs,
-    pub(super) promotion: PendingPromotion,
+    joining: tokio::sync::Mutex<()>,
+    client_addrs: ClientAddrs,
+    promotion: PendingPromotion,
     /// When it was last logged that another node has another secret.
-    pub(super) warned_of_secret: Mutex<Option<Instant>>,
+    warned_of_secret: Mutex<Option<Instant>>,
 }
 
 impl Members {

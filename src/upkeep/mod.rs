@@ -25,13 +25,13 @@ use crate::watch::WatchHub;
 
 /// This node's upkeep.
 pub(crate) struct Upkeep {
-    pub(super) node: Arc<LocalNode>,
-    pub(super) consensus: Arc<Consensus>,
+    node: Arc<LocalNode>,
+    consensus: Arc<Consensus>,
     /// The bytes that the state may take.
     pub(crate) allowance: Arc<Allowance>,
-    pub(super) retention: Retention,
+    retention: Retention,
     /// How far the archive has come, for which the log waits.
-    pub(super) archivist: Arc<Progress>,
+    archivist: Arc<Progress>,
     /// Compactions that this node made by itself.
     pub(crate) compactions: Counter,
     pub(crate) integrity: Arc<Integrity>,
