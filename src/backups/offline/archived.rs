@@ -8,10 +8,11 @@ use kvorum_archive::{Archive, Key, Position, Target, Window};
 use kvorum_cli::moment::{passed, written_time};
 use tokio::runtime::Runtime;
 
+use super::OPTIONS;
 use super::choice::choose;
+use super::outcome::{Failure, unusable};
 use super::progress::Progress;
 use super::source::SourceArgs;
-use super::{Failure, OPTIONS};
 use crate::error::StorageError;
 use crate::mvcc::Store;
 use crate::store::data_dir::create_dir;
@@ -104,11 +105,6 @@ impl fmt::Display for Archived {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: cluster {}", self.location, self.archive.cluster_id())
     }
-}
-
-/// A failure with the archive.
-pub(super) fn unusable(error: impl fmt::Display) -> Failure {
-    Failure::new("backup", error)
 }
 
 /// A failure with what can be done about it.

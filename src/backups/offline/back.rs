@@ -10,8 +10,9 @@ use kvorum_cli::moment::Moment;
 use kvorum_cli::past::{PutBackArgs, running_cluster};
 use kvorum_cli::{Command, ConnectionArgs};
 
+use super::outcome::{FAILED, Failure, Format, USAGE};
+use super::past;
 use super::restore::RestoreArgs;
-use super::{FAILED, Failure, Format, USAGE, past};
 
 /// Arguments of `restore` for keys that come back into the running cluster.
 #[derive(Debug, clap::Args)]

@@ -14,8 +14,7 @@ use kvorum_archive::{Archive, Position, Target};
 use kvorum_cli::counted;
 use kvorum_cli::moment::written_time;
 
-use super::Failure;
-use super::archived::unusable;
+use super::outcome::{Failure, unusable};
 use super::source::SourceArgs;
 use crate::store::replay::{self, Until};
 

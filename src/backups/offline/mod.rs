@@ -24,6 +24,8 @@ mod archived;
 mod back;
 mod choice;
 mod etcd;
+mod leap;
+mod outcome;
 mod past;
 mod progress;
 mod recover;
@@ -33,48 +35,18 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
-use clap::ValueEnum;
-use clap::builder::ArgPredicate;
-use serde_json::{Value, json};
-
+use self::outcome::{FAILED, Failure, Format, USAGE, tell};
 use crate::NodeId;
-use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, ReadError};
-use crate::store::data_dir::DataDirError;
+use crate::mvcc::EngineOptions;
 
 pub use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub use restore::{HELP as RESTORE_HELP, RestoreArgs};
 
-const DONE: u8 = 0;
-const FAILED: u8 = 1;
-/// The command line is wrong.
-const USAGE: u8 = 2;
-/// The reader of the output has gone.
-const BROKEN_PIPE: u8 = 141;
-
 /// Enough for one pass over a state, beside a node or two that run on the same machine.
 const OPTIONS: EngineOptions = EngineOptions::of(64 << 20, 64 << 20);
-
-/// How far revisions go on above the last one that is known, if the clock is behind that: further than a
-/// cluster gets in the time for which a backup is of use.
-const LEAP: i64 = 1_000_000_000;
-
-/// A revision that no client can have seen, if `newest` is the latest that is known here.
-fn unseen_revision(newest: i64) -> i64 {
-    #[expect(clippy::disallowed_methods, reason = "no replica applies this; they are sent what comes of it")]
-    let now = SystemTime::now();
-    let passed = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    // No cluster makes a million revisions in a second. So whatever began at the microseconds of an
-    // earlier moment has not got to those of this one.
-    let by_time = i64::try_from(passed.as_micros()).unwrap_or(0);
-    // Nothing is added to a time: the next restore has to get past it by its own.
-    if by_time > newest { by_time } else { newest.saturating_add(LEAP) }
-}
 
 /// Carries out `kvorum restore`, prints what came of it and gives the exit code.
 pub fn restore(args: &RestoreArgs) -> u8 {
@@ -116,119 +88,4 @@ pub fn force_new_cluster(folder: &Path, id: NodeId) -> Result<(), String> {
         Some(hint) => format!("{message}; {hint}"),
         None => message,
     })
-}
-
-/// The form of what is printed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-enum Format {
-    /// For people and pipes.
-    #[default]
-    Text,
-    /// For programs; errors are JSON too, on standard error.
-    Json,
-    /// The same as text here.
-    Table,
-}
-
-/// How the outcome is printed, as all commands have it.
-#[derive(Debug, Clone, clap::Args)]
-struct OutputArgs {
-    /// The form of what is printed
-    #[arg(
-        id = "output",
-        short = 'o',
-        long = "output",
-        value_enum,
-        value_name = "FORM",
-        default_value_t,
-        default_value_if("json", ArgPredicate::IsPresent, "json")
-    )]
-    form: Format,
-    /// The same as -o json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
-}
-
-/// The things that a command tells when it has done its work.
-#[derive(Debug)]
-struct Report {
-    lines: Vec<String>,
-    json: Value,
-}
-
-/// Why a command did not do what was asked.
-#[derive(Debug)]
-struct Failure {
-    /// Stable, for programs.
-    code: &'static str,
-    message: String,
-    hint: Option<String>,
-}
-
-impl Failure {
-    fn new(code: &'static str, message: impl fmt::Display) -> Self {
-        Self { code, message: message.to_string(), hint: None }
-    }
-
-    /// The same failure, with what to do about it.
-    fn hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
-    }
-
-    fn print(&self, form: Format, err: &mut dyn Write) -> io::Result<()> {
-        let Self { code, message, hint } = self;
-        match form {
-            Format::Json => {
-                let mut error = json!({ "code": code, "message": message, "details": {} });
-                if let (Some(hint), Some(error)) = (hint, error.as_object_mut()) {
-                    error.insert("hint".to_owned(), hint.as_str().into());
-                }
-                writeln!(err, "{}", json!({ "error": error }))
-            }
-            Format::Text | Format::Table => {
-                writeln!(err, "error: {message}")?;
-                hint.iter().try_for_each(|hint| writeln!(err, "hint: {hint}"))
-            }
-        }
-    }
-}
-
-impl From<DataDirError> for Failure {
-    fn from(error: DataDirError) -> Self {
-        Self::new("data_dir", error)
-    }
-}
-
-impl From<StorageError> for Failure {
-    fn from(error: StorageError) -> Self {
-        Self::new("storage", error)
-    }
-}
-
-impl From<ReadError> for Failure {
-    fn from(error: ReadError) -> Self {
-        Self::new("storage", error)
-    }
-}
-
-/// Prints the outcome and gives the exit code.
-fn tell(form: Format, outcome: Result<Report, Failure>) -> u8 {
-    let Report { lines, json } = match outcome {
-        Ok(report) => report,
-        Err(failure) => {
-            // There is nowhere left to say that standard error is gone.
-            let _ = failure.print(form, &mut io::stderr());
-            return FAILED;
-        }
-    };
-    let text = match form {
-        Format::Json => json.to_string(),
-        Format::Text | Format::Table => lines.join("\n"),
-    };
-    let mut out = io::stdout();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
-        Ok(()) => DONE,
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => BROKEN_PIPE,
-        Err(_) => FAILED,
-    }
 }

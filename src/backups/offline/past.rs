@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvorum_cli::moment::Moment;
 use kvorum_cli::past::{ArchiveArgs, History, Item, KeyVersion, Past, Stored};
 
-use super::Failure;
+use super::outcome::Failure;
 use super::source::{self, SourceArgs, open_past};
 use crate::keyspace::KeyRange;
 use crate::mvcc::{KeyValue, Meter, RangeQuery, ReadError, Record, Versions, VersionsQuery};

@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 use kvorum_cli::counted;
 use serde_json::{Value, json};
 
+use super::OPTIONS;
+use super::leap::unseen_revision;
+use super::outcome::{Failure, Format, OutputArgs, Report};
 use super::restore::next_steps;
-use super::{Failure, Format, OPTIONS, OutputArgs, Report, unseen_revision};
 use crate::error::StorageError;
 use crate::store::apply::stored_rules;
 use crate::store::data_dir::{

@@ -10,9 +10,10 @@ use kvorum_cli::moment::written_time;
 use serde_json::{Value, json};
 
 use super::back::BackArgs;
+use super::leap::unseen_revision;
+use super::outcome::{Failure, Format, OutputArgs, Report};
 use super::site::Site;
 use super::source::{Laid, Origin, Source, SourceArgs};
-use super::{Failure, Format, OutputArgs, Report, unseen_revision};
 use crate::NodeId;
 use crate::command::Alarm;
 use crate::mvcc::{Meter, RangeQuery, ReadError, Store};

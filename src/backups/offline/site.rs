@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use super::Failure;
+use super::outcome::Failure;
 use crate::NodeId;
 use crate::error::StorageError;
 use crate::store::data_dir::{RESTORING, create_dir, missing_folders, refound_at_start, reserve, sync_dir};

@@ -8,10 +8,11 @@ use kvorum_archive::{Mark, Target};
 use kvorum_backup::Header;
 use kvorum_cli::moment::parse_moment;
 
+use super::OPTIONS;
 use super::archived::{Archived, Replay};
 use super::etcd::{self, Built};
+use super::outcome::Failure;
 use super::site::Site;
-use super::{Failure, OPTIONS};
 use crate::command::FEATURE_LEVEL;
 use crate::engine::check_old_files;
 use crate::mvcc::{OLDEST_REVISION, Store};

@@ -13,6 +13,9 @@ use kvorum_backup::Header;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::vote::RaftLeaderId as _;
 
+use serde_json::json;
+
+use super::outcome::Report;
 use super::*;
 use crate::command::Command;
 use crate::mvcc::{Lease, Store};
