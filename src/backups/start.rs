@@ -39,7 +39,7 @@ impl Backups {
         };
         node.runtime.spawn(revision_times::run(backups.moments.clone(), state));
         if let Some(options) = &node.config.archive {
-            archivist::start(backups.desk(options.clone()));
+            archivist::work::start(backups.desk(options.clone()));
             #[cfg(not(feature = "simulation"))]
             node.runtime.spawn(test_restore::run(
                 Arc::downgrade(&backups),

@@ -14,11 +14,10 @@ use kvorum_archive::{Archive, End, Position, Segment, SegmentHeader, Stored};
 use super::copy::Copied;
 use super::entries::{Part, gather};
 use super::trouble::Trouble;
-use super::{Archivist, LOOK, Parts};
+use super::{Archivist, Parts};
 use crate::backups::revision_times::unix_ms;
 use crate::mutants::Mutant;
 use crate::store::Milestone;
-use crate::store::refounding::former_of;
 
 /// How often the archive is told that nothing has changed.
 const QUIET: Duration = Duration::from_secs(60);
@@ -56,7 +55,7 @@ pub(super) struct Link {
     /// The end at the last look for what others have written.
     pub(super) seen: Position,
     /// Whether the archive tells whose place the cluster has taken, if there is anything to tell.
-    tells_former: bool,
+    pub(super) tells_former: bool,
 }
 
 impl Link {
@@ -82,66 +81,6 @@ impl Link {
 }
 
 impl Archivist {
-    /// A turn as the leader: ships the log that was applied since the last one, and has the state copied when
-    /// it is time. The cluster's first archive is `main`.
-    pub(super) async fn lead(&mut self, main: &Archive) -> Result<(), Trouble> {
-        let Parts { read_index, .. } = self.parts()?;
-        // A leader that was deposed knows neither what is new nor what may go.
-        if read_index.get_as_leader().await.is_err() {
-            self.chain = Chain::Unknown;
-            return Err(Trouble::NotLeading);
-        }
-        drop(read_index);
-        let vote = self.desk.view.borrow().vote;
-        let reign = (vote, main.place().await?);
-        if self.reign.replace(reign) != Some(reign) {
-            // Others may have led since, or another disk is mounted there.
-            self.chain = Chain::Unknown;
-        }
-        if matches!(self.chain, Chain::Unknown) {
-            self.find_line(main).await?;
-        } else if self.looked.is_none_or(|at| at.elapsed() >= LOOK) {
-            self.look_around(main).await?;
-        }
-        let line = self.line.clone().unwrap_or_else(|| main.clone());
-        self.go_on(&line).await
-    }
-
-    async fn go_on(&mut self, archive: &Archive) -> Result<(), Trouble> {
-        self.finish_copy(archive).await;
-        let seen_ms = self.ship(archive, None).await?;
-        if self.is_copy_due() {
-            self.begin_copy(archive).await?;
-        }
-        self.tell_former(archive).await?;
-        if let Chain::Whole(Link { end, base, .. }) = &self.chain {
-            self.home = self.place();
-            self.desk.progress.update(|figures| {
-                figures.line = Some(archive.cluster_id().to_owned());
-                figures.reach(end.position);
-                figures.base_bytes = base.bytes;
-                if let Some(seen_ms) = seen_ms {
-                    (figures.last_shipped_ms, figures.moved) = (seen_ms, Some(Instant::now()));
-                }
-            });
-        }
-        Ok(())
-    }
-
-    /// Has the archive tell whose place this cluster has taken: who restores the newest state takes this one
-    /// then, and is asked which is meant where other clusters lie beside it.
-    async fn tell_former(&mut self, archive: &Archive) -> Result<(), Trouble> {
-        let Parts { store, .. } = self.parts()?;
-        let Chain::Whole(link) = &mut self.chain else { return Ok(()) };
-        if !link.tells_former {
-            if let Some(former) = former_of(&store.store())? {
-                archive.succeed(&former).await?;
-            }
-            link.tells_former = true;
-        }
-        Ok(())
-    }
-
     /// The folder in which the archive is, if it is in one.
     pub(super) fn place(&self) -> Option<(u64, u64)> {
         self.reign.and_then(|(_, place)| place)

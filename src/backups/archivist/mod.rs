@@ -8,6 +8,8 @@
 //! It holds nothing up. It has a thread of its own, which yields to all others, and a target that fails,
 //! fills up or is slow only makes it later. Reading alone is done by threads of the node (`entries.rs`).
 
+pub(super) mod work;
+
 mod chain;
 mod copies;
 mod copy;
@@ -17,17 +19,14 @@ pub(crate) mod progress;
 mod trouble;
 
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use kvorum_archive::{Archive, Target};
-use openraft::ServerState;
-use tokio::runtime::Builder;
+use kvorum_archive::Archive;
 use tokio::sync::watch;
 
 use self::chain::Chain;
 use self::copies::{CopyPlan, Copying};
-use self::progress::{ArchiveFigures, Progress};
+use self::progress::Progress;
 use self::trouble::Trouble;
 use super::revision_times::Moments;
 use crate::config::ArchiveConfig;
@@ -37,14 +36,8 @@ use crate::store::{RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{NodeId, Vote};
 
-/// Threads that read and write files for it at most.
-const MOST_THREADS: usize = 8;
-/// The longest pause before something that failed is tried again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// How often a node that does not lead looks how far the archive has come.
 const LOOK: Duration = Duration::from_secs(60);
-/// The first and the longest pause before a target is tried out again that failed.
-const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
 
 /// The parts of a node that the archivist borrows, each time for a short while.
 pub(super) struct Parts {
@@ -102,38 +95,6 @@ struct Probes {
     failure: Option<String>,
 }
 
-/// Starts the archivist on a thread of its own, which ends with Raft.
-pub(super) fn start(desk: Desk) {
-    let (view, archivist) = (desk.view.clone(), Archivist::new(desk));
-    let spawned =
-        thread::Builder::new().name("kvorum-archive".to_owned()).spawn(move || work(archivist, view));
-    if let Err(error) = spawned {
-        tracing::error!(%error, "there is no thread for the archive, and this node archives nothing");
-    }
-}
-
-fn work(archivist: Archivist, mut view: watch::Receiver<View>) {
-    // For this thread and those that it starts, on Linux. If it is refused, they compete with the rest.
-    let _ = rustix::process::nice(10);
-    let built = Builder::new_current_thread().max_blocking_threads(MOST_THREADS).enable_all().build();
-    let runtime = match built {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            tracing::error!(%error, "the archive can't be worked on, and this node archives nothing");
-            return;
-        }
-    };
-    runtime.block_on(async {
-        tokio::select! {
-            // The other end goes with Raft.
-            _ = view.wait_for(|_| false) => {}
-            () = archivist.run() => {}
-        }
-    });
-    // Nobody waits for a folder that hangs.
-    runtime.shutdown_background();
-}
-
 impl Archivist {
     fn new(desk: Desk) -> Self {
         Self {
@@ -151,140 +112,8 @@ impl Archivist {
         }
     }
 
-    async fn run(mut self) {
-        let target = self.open().await;
-        // Of no cluster: it is the target's own folder that is looked at.
-        self.find_home(&target.archive("")).await;
-        let mut pause = self.desk.options.interval;
-        loop {
-            self.probe(&target).await;
-            let Some(cluster) = (self.desk.node)().map(|parts| parts.cluster_id) else { return };
-            let is_leader = self.desk.view.borrow().state == ServerState::Leader;
-            let worked = match cluster.map(|cluster| target.archive(&cluster)) {
-                Some(archive) if is_leader => Some(self.lead(&archive).await),
-                Some(archive) => self.follow(&archive).await,
-                None => None,
-            };
-            let has_failed = worked.is_some_and(|worked| self.note(&worked));
-            // Only a leader backs off: the next one is not to begin late.
-            pause = if has_failed && is_leader { pause * 2 } else { self.desk.options.interval };
-            pause = pause.min(LONGEST_PAUSE.max(self.desk.options.interval));
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    /// Takes note of the folder that the target is now. If another one has its path later and is empty, no new
-    /// archive begins there, whoever leads.
-    async fn find_home(&mut self, archive: &Archive) {
-        self.home = archive.place().await.ok().flatten();
-    }
-
-    /// Opens the target, as soon as it can be.
-    async fn open(&mut self) -> Target {
-        loop {
-            let error = match Target::open(&self.desk.options.target, self.desk.options.key.clone()) {
-                Ok(target) => return target,
-                Err(error) => error,
-            };
-            self.note(&Err(error.into()));
-            tokio::time::sleep(LONGEST_PAUSE).await;
-        }
-    }
-
-    /// Tries the target out until it has worked once. The archivist goes on all the same, for one thing of
-    /// several may be what fails.
-    async fn probe(&mut self, target: &Target) {
-        let Probes { is_proven, not_before, pause, .. } = self.probes;
-        if is_proven || not_before.is_some_and(|at| Instant::now() < at) {
-            return;
-        }
-        let archive = target.location();
-        if let Err(error) = target.probe().await {
-            let (first, longest) = PROBE_PAUSE;
-            let pause = (pause * 2).clamp(first, longest);
-            tracing::warn!(%error, archive, "this node serves, but can't use the archive as it should");
-            let not_before = Some(Instant::now() + pause);
-            let failure = Some(error.to_string());
-            self.probes = Probes { is_proven: false, not_before, pause, failure };
-        } else {
-            tracing::info!(archive, "this node can write to the archive");
-            self.probes = Probes { is_proven: true, ..Probes::default() };
-        }
-        self.show(None);
-    }
-
-    /// Looks how far the archive has come, if it is time.
-    async fn follow(&mut self, archive: &Archive) -> Option<Result<(), Trouble>> {
-        self.chain = Chain::Unknown;
-        self.drop_copy().await;
-        // Copies of the state are no concern of this node any more.
-        self.copies.failure = None;
-        if self.looked.is_some_and(|at| at.elapsed() < LOOK) {
-            return None;
-        }
-        self.looked = Some(Instant::now());
-        Some(self.look(archive).await)
-    }
-
-    async fn look(&mut self, main: &Archive) -> Result<(), Trouble> {
-        let archive = self.line_of_leader(main).await?;
-        let ArchiveFigures { archived, line, .. } = self.desk.progress.figures();
-        let known = archived.filter(|_| line.as_deref() == Some(archive.cluster_id()));
-        let next = match known {
-            // A look at what is new there costs little, and shows all but the last segment.
-            Some(known) => archive.segments(&known).await?.pop().map(|segment| segment.begin),
-            None => None,
-        };
-        let end = match next {
-            Some(next) => Some(next),
-            None => archive.end().await?.map(|end| end.position),
-        };
-        if let Some(end) = end {
-            self.home = archive.place().await?;
-            self.desk.progress.update(|figures| {
-                figures.line = Some(archive.cluster_id().to_owned());
-                figures.reach(end);
-                figures.last_shipped_ms = end.time_ms;
-            });
-        }
-        Ok(())
-    }
-
     fn parts(&self) -> Result<Parts, Trouble> {
         (self.desk.node)().ok_or(Trouble::NotLeading)
-    }
-
-    /// Takes note of how a turn went, and says so where that is new. Answers whether it has failed.
-    fn note(&mut self, worked: &Result<(), Trouble>) -> bool {
-        let failure = match worked {
-            // A node that does not lead can say nothing of the archive.
-            Err(Trouble::NotLeading) => return false,
-            Ok(()) => None,
-            Err(trouble) => Some(trouble.to_string()),
-        };
-        let (has_failed, archive) = (failure.is_some(), &self.desk.options.target);
-        match &failure {
-            Some(error) if !self.is_failing => {
-                tracing::warn!(error, archive, "nothing can be archived now; it is tried again and again");
-            }
-            None if self.is_failing => {
-                tracing::info!(archive, "the archive goes on");
-                // Other things that have failed may work again too.
-                self.probes.not_before = None;
-            }
-            Some(_) | None => {}
-        }
-        self.is_failing = has_failed;
-        self.desk.progress.update(|figures| figures.failures_total += u64::from(has_failed));
-        self.show(failure);
-        has_failed
-    }
-
-    /// Shows the most urgent of all troubles, and the one that stays until somebody does something.
-    fn show(&self, failure: Option<String>) {
-        let fault = self.rivals.as_ref().or(self.probes.failure.as_ref());
-        let failure = failure.or_else(|| self.copies.failure.as_ref().or(fault).cloned());
-        self.desk.progress.update(|figures| (figures.failure, figures.fault) = (failure, fault.cloned()));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use kvorum_archive::{End, SegmentHeader};
+use kvorum_archive::{End, SegmentHeader, Target};
 
 use super::*;
 use crate::backups::revision_times::unix_ms;
