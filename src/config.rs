@@ -32,7 +32,7 @@ use crate::command::FEATURE_LEVEL;
 use crate::edge::origins::ANY;
 pub use archive::ArchiveConfig;
 pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
-pub use etcd::{Entrance, EtcdNode, Founder, Place, Plan};
+pub use etcd::{Entrance, EtcdNode, Founder, ListenAddr, Plan};
 use file::read_file;
 pub use limit::{CallKind, EACH, RateLimit};
 pub use options::{

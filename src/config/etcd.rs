@@ -31,14 +31,14 @@ pub struct EtcdNode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entrance {
     /// The place.
-    pub place: Place,
+    pub place: ListenAddr,
     /// Whether TLS is spoken there.
     pub speaks_tls: bool,
 }
 
 /// An address, or a socket of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum ListenAddr {
     /// `host:port`.
     Port(String),
     /// The file of a Unix socket.

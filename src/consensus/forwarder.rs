@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::view::View;
-use super::write_queue::{Answer, Bounds, Waiting, WriteQueue};
+use super::write_queue::{Bounds, Fate, Waiting, WriteQueue};
 use crate::NodeId;
 use crate::command::Proposal;
 use crate::edge::inflight::InflightBytes;
@@ -75,7 +75,7 @@ async fn send(
 }
 
 /// The leader's answer: the results, and how far it had applied then.
-type Answered = (Vec<Answer>, u64);
+type Answered = (Vec<Fate>, u64);
 
 async fn answer_once_applied(
     (results, index): Answered,

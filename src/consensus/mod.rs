@@ -32,7 +32,7 @@ use self::read_index::ReadIndex;
 use self::readiness::{Lookout, Readiness};
 use self::token_clock::TokenClock;
 use self::view::{View, why_no_leader};
-use self::write_queue::{Answer, WriteQueue};
+use self::write_queue::{Fate, WriteQueue};
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::deadline::Deadline;
 use crate::edge::inflight::InflightBytes;
@@ -233,7 +233,7 @@ impl Consensus {
         self.hand_over(&self.proposer, proposal, deadline).await
     }
 
-    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Deadline) -> Answer {
+    async fn hand_over(&self, to: &WriteQueue, proposal: Proposal, deadline: Deadline) -> Fate {
         let handing_over = async { to.put(proposal)?.answer().await };
         tokio::time::timeout_at(deadline.at, handing_over).await.unwrap_or_else(|_| Err(unanswered(deadline)))
     }

@@ -37,14 +37,14 @@ const LATELY: Duration = Duration::from_secs(1);
 /// The same in heartbeats: an idle leader hears nothing between two of them.
 const LATE_HEARTBEATS: u32 = 3;
 
-type Answer = Result<u64, ForwardError>;
+type Confirmation = Result<u64, ForwardError>;
 
 #[derive(Debug, Default)]
 struct Queue {
     /// True while a task is confirming.
     busy: bool,
     /// Readers of the next confirmation.
-    waiting: Vec<oneshot::Sender<Answer>>,
+    waiting: Vec<oneshot::Sender<Confirmation>>,
 }
 
 /// Confirms reads; clones share it.
@@ -95,7 +95,7 @@ impl ReadIndex {
     }
 
     /// The index that a read which begins now must have applied.
-    pub(super) async fn get(&self) -> Answer {
+    pub(super) async fn get(&self) -> Confirmation {
         let view = self.inner.view.borrow().leader_addr();
         match view {
             Some((leader, _)) if leader == self.inner.transport.node_id() => self.get_as_leader().await,
@@ -104,11 +104,11 @@ impl ReadIndex {
     }
 
     /// The same, answered only if this node leads; what peers ask for.
-    pub(crate) async fn get_as_leader(&self) -> Answer {
+    pub(crate) async fn get_as_leader(&self) -> Confirmation {
         self.join(Which::Led).await
     }
 
-    async fn join(&self, which: Which) -> Answer {
+    async fn join(&self, which: Which) -> Confirmation {
         let (sender, receiver) = oneshot::channel();
         {
             let mut queue = self.queue(which).lock();
@@ -168,7 +168,7 @@ impl ReadIndex {
 
     /// The index of what is committed, once a majority confirms that this node led
     /// when it was taken.
-    async fn confirm(&self) -> Answer {
+    async fn confirm(&self) -> Confirmation {
         let until = Instant::now() + self.inner.deadline;
         let before = self.inner.raft.metrics().borrow_watched().vote;
         let index = self.committed(until).await?;
@@ -198,7 +198,7 @@ impl ReadIndex {
     ///
     /// Openraft answers if a majority has followed not long ago, and waits for it
     /// otherwise; that is no proof, but a reason not to ask.
-    async fn committed(&self, until: Instant) -> Answer {
+    async fn committed(&self, until: Instant) -> Confirmation {
         let recently_followed = LinearizerOption::new(None, true);
         let taking = self.inner.raft.get_read_linearizer(recently_followed);
         match tokio::time::timeout_at(until, taking).await {
@@ -222,7 +222,7 @@ impl ReadIndex {
         }
     }
 
-    async fn ask_leader(&self) -> Answer {
+    async fn ask_leader(&self) -> Confirmation {
         let leader = self.inner.view.borrow().leader_addr();
         let Some((id, addr)) = leader else {
             return Err(ForwardError::NotLeader { leader: None });
@@ -237,7 +237,7 @@ impl ReadIndex {
     /// The index of what is committed, if this node leads and a majority has followed it lately. It
     /// costs no message, and a leader that has just been deposed may say so too: nothing may be
     /// read by it.
-    pub(super) fn committed_lately(&self) -> Answer {
+    pub(super) fn committed_lately(&self) -> Confirmation {
         let me = self.inner.transport.node_id();
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -258,7 +258,7 @@ impl ReadIndex {
     }
 
     /// The same, of a leader that was just elected once its followers have had time to answer.
-    pub(super) async fn committed_lately_or_soon(&self) -> Answer {
+    pub(super) async fn committed_lately_or_soon(&self) -> Confirmation {
         let has_begun = || {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -275,15 +275,15 @@ impl ReadIndex {
     }
 
     /// Asks `leader` the same.
-    pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Answer {
+    pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Confirmation {
         self.ask_for(&ForwardRequest::Committed, leader, addr).await
     }
 
-    async fn ask(&self, leader: NodeId, addr: &str) -> Answer {
+    async fn ask(&self, leader: NodeId, addr: &str) -> Confirmation {
         self.ask_for(&ForwardRequest::ReadIndex, leader, addr).await
     }
 
-    async fn ask_for(&self, request: &ForwardRequest, leader: NodeId, addr: &str) -> Answer {
+    async fn ask_for(&self, request: &ForwardRequest, leader: NodeId, addr: &str) -> Confirmation {
         let body = request.encode();
         let transport = &self.inner.transport;
         let call =

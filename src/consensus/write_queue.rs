@@ -30,7 +30,7 @@ const JOB_BYTES: usize = 256;
 const BATCHES: usize = 16;
 
 /// The fate of a write.
-pub(super) type Answer = Result<Outcome, ForwardError>;
+pub(super) type Fate = Result<Outcome, ForwardError>;
 
 /// The bounds of a batch.
 #[derive(Debug, Clone, Copy)]
@@ -90,27 +90,27 @@ struct State {
 #[derive(Debug)]
 struct Job {
     proposal: Proposal,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<Fate>,
 }
 
 /// A write that was handed over.
 #[derive(Debug)]
-pub(super) struct Pending(oneshot::Receiver<Answer>);
+pub(super) struct Pending(oneshot::Receiver<Fate>);
 
 impl Pending {
     /// Waits for what becomes of it.
-    pub(super) async fn answer(self) -> Answer {
+    pub(super) async fn answer(self) -> Fate {
         self.0.await.unwrap_or_else(|_| Err(ForwardError::Unknown("the node is stopping".to_owned())))
     }
 }
 
 /// The callers that wait for the writes of a batch, in its order.
 #[derive(Debug)]
-pub(super) struct Waiting(std::vec::IntoIter<oneshot::Sender<Answer>>);
+pub(super) struct Waiting(std::vec::IntoIter<oneshot::Sender<Fate>>);
 
 impl Waiting {
     /// Answers the next one. It may have given up.
-    pub(super) fn answer(&mut self, answer: Answer) {
+    pub(super) fn answer(&mut self, answer: Fate) {
         if let Some(next) = self.0.next() {
             let _ = next.send(answer);
         }
@@ -210,7 +210,7 @@ impl Batches {
     }
 
     /// The writes that came first, as many as a batch may have.
-    fn next(&self) -> (Vec<Proposal>, Vec<oneshot::Sender<Answer>>) {
+    fn next(&self) -> (Vec<Proposal>, Vec<oneshot::Sender<Fate>>) {
         let Gathering { bounds, state, .. } = &*self.0;
         let mut state = state.lock();
         let expected = state.jobs.len().min(bounds.writes);

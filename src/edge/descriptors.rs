@@ -154,8 +154,8 @@ impl Connections {
 
     /// A place for a connection of `party`; `None` if there is none left. Peers that have no
     /// place of their own take one of the clients'.
-    pub fn admit(self: &Arc<Self>, party: Party) -> Option<Place> {
-        let place = |party| Place { party, of: Arc::clone(self) };
+    pub fn admit(self: &Arc<Self>, party: Party) -> Option<ConnectionPermit> {
+        let place = |party| ConnectionPermit { party, of: Arc::clone(self) };
         if self.pool(party).take() {
             return Some(place(party));
         }
@@ -219,12 +219,12 @@ impl Connections {
 
 /// A connection's place, given back when dropped.
 #[derive(Debug)]
-pub struct Place {
+pub struct ConnectionPermit {
     party: Party,
     of: Arc<Connections>,
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Whose place it is.
     pub fn party(&self) -> Party {
         self.party
@@ -239,7 +239,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.of.pool(self.party).taken.fetch_sub(1, Ordering::Relaxed);
     }

@@ -1,6 +1,6 @@
 //! The load that callers bring, and who is refused when it is too much.
 //!
-//! Every call that is work takes a [`Place`] for as long as it is carried out, whichever front it came
+//! Every call that is work takes a [`CallPermit`] for as long as it is carried out, whichever front it came
 //! through. Four things keep callers from each other's load, and none needs a lock that all share:
 //!
 //! 1. Each kind of calls has places that no other kind can take, and a caller who has most of them gets no
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) use self::line::{Line, Turn};
-pub(crate) use self::places::Place;
+pub(crate) use self::places::CallPermit;
 use self::places::{NoPlace, Places};
 use self::rates::{Rates, TooFast};
 use super::inflight::{Holder, InflightBytes, SharedBytes};
@@ -118,7 +118,7 @@ impl Load {
     /// # Errors
     /// [`Error::Overloaded`] when there is none, and [`Error::Throttled`] when its caller has too many or
     /// calls too often.
-    pub(crate) fn enter(&self, calls: CallKind, asker: Asker<'_>) -> Result<Place<'_>, Error> {
+    pub(crate) fn enter(&self, calls: CallKind, asker: Asker<'_>) -> Result<CallPermit<'_>, Error> {
         let place = self.places.take(calls, asker.holder).map_err(|reason| match reason {
             NoPlace::Taken => {
                 self.count(calls, Reason::Places);
@@ -146,7 +146,7 @@ impl Load {
     }
 
     /// The place of a call that goes on with what another one has begun, and must not break off.
-    pub(crate) fn go_on(&self, calls: CallKind) -> Place<'_> {
+    pub(crate) fn go_on(&self, calls: CallKind) -> CallPermit<'_> {
         self.places.take_anyhow(calls).0
     }
 
@@ -200,7 +200,7 @@ mod tests {
         let user = Asker { author: &ci, from: None, holder: Holder::user("ci") };
         let from = [10, 0, 0, 1].into();
         let client = Asker { author: &Author::Anyone, from: Some(from), holder: Holder::at(from) };
-        let told = |refused: Result<Place<'_>, Error>| refused.err().unwrap().to_string();
+        let told = |refused: Result<CallPermit<'_>, Error>| refused.err().unwrap().to_string();
 
         let _two = [load.enter(CallKind::Writes, user).unwrap(), load.enter(CallKind::Writes, user).unwrap()];
         let refused = told(load.enter(CallKind::Writes, user));

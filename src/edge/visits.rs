@@ -17,7 +17,7 @@ use std::time::{Instant, SystemTime};
 use parking_lot::Mutex;
 
 use self::log::{AccessLog, Line, cut};
-use self::shares::{Place, Shares};
+use self::shares::{Shares, UserPermit};
 use super::inflight::InflightBytes;
 use crate::access::{Author, Request};
 use crate::error::{Error, StorageError};
@@ -121,7 +121,7 @@ pub struct Visit {
 struct State {
     line: Line,
     /// The user's place, until the answer is made.
-    place: Option<Place>,
+    place: Option<UserPermit>,
     /// Whether it takes a place: neither a stream does nor what waits for others.
     takes_place: bool,
     /// Whether its answer is a stream that has yet to begin.
@@ -191,7 +191,7 @@ impl Visit {
 
     /// The bytes that answers to it count among: those of its user, if these have a bound.
     pub fn inflight(&self) -> Option<Arc<InflightBytes>> {
-        self.state.lock().place.as_ref().and_then(Place::inflight)
+        self.state.lock().place.as_ref().and_then(UserPermit::inflight)
     }
 
     /// Why there is no room for an answer of at least `bytes`, if that is because of its user's bound.

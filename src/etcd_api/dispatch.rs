@@ -11,9 +11,9 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
-use super::Answer;
+use super::ResponseFuture;
 
-type CarryOut = Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>;
+type CarryOut = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
 
 /// All services. They are looked at in the order in which they were added, so the busiest comes
 /// first. Cheap to clone.
@@ -26,7 +26,7 @@ impl Dispatch {
     /// The same with one more service, which must always be ready, as generated ones are.
     pub(super) fn with<S>(self, service: S) -> Self
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
+        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
         S: NamedService + Clone + Send + Sync + 'static,
     {
         self.with_named(S::NAME, move |call| service.clone().call(call))
@@ -36,7 +36,7 @@ impl Dispatch {
     pub(super) fn with_named(
         mut self,
         name: &'static str,
-        carry_out: impl Fn(Request<Body>) -> Answer + Send + Sync + 'static,
+        carry_out: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
     ) -> Self {
         Arc::make_mut(&mut self.services).push((name, Arc::new(carry_out)));
         self
@@ -46,13 +46,13 @@ impl Dispatch {
 impl Service<Request<Body>> for Dispatch {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answer {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let parts = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
         let found = parts.and_then(|(asked, _)| self.services.iter().find(|(name, _)| *name == asked));
         match found {
@@ -70,7 +70,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_reaches_the_service_that_its_path_names_or_none() {
-        let says = |code| move |_| -> Answer { Box::pin(ready(Ok(Status::new(code, "").into_http()))) };
+        let says =
+            |code| move |_| -> ResponseFuture { Box::pin(ready(Ok(Status::new(code, "").into_http()))) };
         let mut dispatch = Dispatch::default()
             .with_named("some.Busy", says(Code::DataLoss))
             .with_named("some.Idle", says(Code::Aborted));

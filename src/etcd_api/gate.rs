@@ -30,7 +30,7 @@ use super::MAX_STREAMED_BYTES;
 use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
 use super::connection::{Answering, Connection, Lasting};
 use super::leaving::{Leaving, Remade, trailers};
-use super::places::{Place, Places, Waiting};
+use super::places::{Places, RequestPermit, Waiting};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
@@ -75,7 +75,7 @@ struct Passage {
     begun: Instant,
     /// How long it took until its answer was made; only a simple call has one answer.
     took: Option<Duration>,
-    place: Option<Arc<Place>>,
+    place: Option<Arc<RequestPermit>>,
     /// The place of a stream among those of its connection.
     _lasting: Option<Lasting>,
     code: Option<Code>,
@@ -254,9 +254,9 @@ impl<S> Gate<S> {
         calls.begin();
         let (mut place, mut lasting) = (None, None);
         let refusal = if !streams {
-            place = Place::take(self.traffic.places());
+            place = RequestPermit::take(self.traffic.places());
             if place.is_none() && LIVED_BY.contains(&name) {
-                place = Place::take_spare(self.traffic.places());
+                place = RequestPermit::take_spare(self.traffic.places());
             }
             place.is_none().then(too_many)
         } else if *self.closed.borrow() {

@@ -108,7 +108,7 @@ pub type JsonCalls = Arc<
 >;
 
 /// An answer on its way.
-pub type Answer = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Everything that is served to clients of etcd. Cheap to clone; clones share the gate.
 #[derive(Clone)]
@@ -151,7 +151,7 @@ impl EtcdApi {
     /// Answers one request: a gRPC call, a call in JSON, or a question for health or version.
     ///
     /// The future lies on the heap, for connections move what they are given several times.
-    pub fn answer<B>(&self, request: Request<B>) -> Answer
+    pub fn answer<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
@@ -187,7 +187,7 @@ impl EtcdApi {
     }
 
     /// Answers a request over HTTP/1.1 or one that is no gRPC call, once it may come in.
-    fn admitted<B>(&self, request: Request<B>) -> Answer
+    fn admitted<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
@@ -205,7 +205,7 @@ impl EtcdApi {
     }
 
     /// Answers a request at a place where probes alone are served.
-    fn probe<B>(&self, request: &Request<B>) -> Answer {
+    fn probe<B>(&self, request: &Request<B>) -> ResponseFuture {
         let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
         let probe = Probe::of(request);
         Box::pin(async move {
@@ -218,7 +218,7 @@ impl EtcdApi {
     }
 
     /// Answers one call in JSON, whatever its content type says.
-    fn json<B>(&self, mut request: Request<B>) -> Answer
+    fn json<B>(&self, mut request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,

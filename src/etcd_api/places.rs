@@ -54,12 +54,12 @@ enum Standing {
 
 /// A simple call's place, until [`Self::leave`].
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct RequestPermit {
     of: Arc<Places>,
     standing: Mutex<Standing>,
 }
 
-impl Place {
+impl RequestPermit {
     /// Takes a place in flight, if there is one.
     pub(super) fn take(places: &Arc<Places>) -> Option<Arc<Self>> {
         Self::take_of(places, places.max)
@@ -106,7 +106,7 @@ impl Place {
 /// The means by which a call that may wait says that it does; an extension of its request.
 #[derive(Debug, Clone)]
 pub(super) struct Waiting {
-    pub(super) place: Arc<Place>,
+    pub(super) place: Arc<RequestPermit>,
     pub(super) connection: Option<Connection>,
     /// Turns true when the node stops.
     pub(super) closed: watch::Receiver<bool>,
@@ -148,7 +148,7 @@ mod tests {
         let (places, closed) = (Places::new(2), watch::Sender::new(false));
         let connection = Connection::default();
         let call = || {
-            let place = Place::take(&places)?;
+            let place = RequestPermit::take(&places)?;
             Some(Waiting {
                 place,
                 connection: Some(connection.clone()),

@@ -14,8 +14,8 @@ use super::{Given, Refusal};
 use crate::NodeId;
 use crate::command::{MemberCard, member_id};
 use crate::config::{
-    ByteSize, CompactionMode, Config, ConfigError, EtcdNode, Founder, LEAST_QUOTA_BYTES, LogFormat,
-    MOST_VALUE_BYTES, Options, Place, Plan, ServeArgs, TlsVersion,
+    ByteSize, CompactionMode, Config, ConfigError, EtcdNode, Founder, LEAST_QUOTA_BYTES, ListenAddr,
+    LogFormat, MOST_VALUE_BYTES, Options, Plan, ServeArgs, TlsVersion,
 };
 use crate::telemetry::Output;
 
@@ -153,8 +153,8 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
         peer_addr: peers.first().cloned(),
         advertise_addr: Some(addr_of(&own_urls)),
         grpc_addr: clients.iter().find_map(|client| match &client.place {
-            Place::Port(addr) => Some(addr.clone()),
-            Place::Socket(_) => None,
+            ListenAddr::Port(addr) => Some(addr.clone()),
+            ListenAddr::Socket(_) => None,
         }),
         ..Options::default()
     };

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::*;
-use crate::config::{Config, JoinAs, KeptHistory, LogFormat, Options, Place, TlsIdentity};
+use crate::config::{Config, JoinAs, KeptHistory, ListenAddr, LogFormat, Options, TlsIdentity};
 use crate::telemetry::Output;
 
 const MANUAL: &str = include_str!("../../docs/etcd.md");
@@ -67,7 +67,7 @@ fn without_options_it_is_a_member_alone_on_the_ports_of_etcd() {
     assert_eq!((outputs, notes.len(), forces_new_cluster), (vec![Output::Errors], 0, false));
     let node = etcd(&config);
     let clients: Vec<_> = node.clients.iter().map(|client| (&client.place, client.speaks_tls)).collect();
-    assert_eq!(clients, [(&Place::Port("127.0.0.1:2379".to_owned()), false)]);
+    assert_eq!(clients, [(&ListenAddr::Port("127.0.0.1:2379".to_owned()), false)]);
     assert_eq!((node.card.name.as_str(), node.serves_http), ("default", false));
     let plan = node.plan.as_ref().unwrap();
     assert_eq!((plan.founder(), plan.members.len()), (Some(config.id), 1));
@@ -107,7 +107,7 @@ fn the_flags_of_kubeadm_start_a_node_unchanged() {
     let places = |entrances: &[crate::config::Entrance]| -> Vec<_> {
         entrances.iter().map(|it| (it.place.clone(), it.speaks_tls)).collect()
     };
-    let port = |addr: &str| Place::Port(addr.to_owned());
+    let port = |addr: &str| ListenAddr::Port(addr.to_owned());
     assert_eq!(places(&node.clients), [(port("10.0.0.2:2379"), true), (port("127.0.0.1:2379"), true)]);
     assert_eq!(places(&node.probes), [(port("127.0.0.1:2381"), false)]);
     assert_eq!(node.progress_interval, Some(Duration::from_secs(5)));
@@ -351,7 +351,7 @@ fn limits_sockets_and_options_of_our_own_reach_the_node() {
     assert_ne!(config.id, 9, "it comes of the URLs");
     assert_eq!((config.join.len(), config.join_as, config.limits.max_page_keys), (0, JoinAs::Voter, 77));
     let node = etcd(&config);
-    assert_eq!(node.clients[0].place, Place::Socket("/run/etcd.sock".into()));
+    assert_eq!(node.clients[0].place, ListenAddr::Socket("/run/etcd.sock".into()));
     assert_eq!((config.grpc_addr.as_ref(), node.peers.as_slice()), (None, &["127.0.0.1:0".to_owned()][..]));
     assert!(node.serves_http && node.progress_interval == Some(Duration::from_secs(90)));
     let of = |name: &str| notes.iter().filter(|note| note.contains(name)).count();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use super::Refusal;
-use crate::config::{Entrance, Place};
+use crate::config::{Entrance, ListenAddr};
 
 /// How a place is spoken to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,9 +123,9 @@ impl Url {
             return Err(Refusal::failure(format!("{}: {why}", self.text)));
         }
         let place = if self.is_socket() {
-            Place::Socket(PathBuf::from(&self.place))
+            ListenAddr::Socket(PathBuf::from(&self.place))
         } else {
-            Place::Port(self.listen_addr()?)
+            ListenAddr::Port(self.listen_addr()?)
         };
         Ok(Entrance { place, speaks_tls: self.speaks_tls() })
     }

@@ -53,24 +53,24 @@ impl Scans {
         caller: Holder,
         read: Arc<impl Fn(&Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
     ) -> Result<Result<T, ReadError>, JoinError> {
-        let place = Place::of(self.short.take(caller).await, Some(Arc::clone(&self.long)));
+        let place = ScanPermit::of(self.short.take(caller).await, Some(Arc::clone(&self.long)));
         let found = run_in(place, runtime, Arc::clone(&read)).await;
         if !matches!(found, Ok(Err(ReadError::Stopped))) {
             return found;
         }
-        run_in(Place::of(self.long.take(caller).await, None), runtime, read).await
+        run_in(ScanPermit::of(self.long.take(caller).await, None), runtime, read).await
     }
 }
 
 /// The place in which a scan runs.
-struct Place {
+struct ScanPermit {
     held: Turn,
     /// The places for long ones, if this is none and the scan has to move there later.
     wanted: Option<Arc<Line>>,
     questions: u32,
 }
 
-impl Place {
+impl ScanPermit {
     fn of(held: Turn, wanted: Option<Arc<Line>>) -> Self {
         Self { held, wanted, questions: 0 }
     }
@@ -88,7 +88,7 @@ impl Place {
 }
 
 async fn run_in<T: Send + 'static>(
-    place: Place,
+    place: ScanPermit,
     runtime: &Handle,
     read: Arc<impl Fn(&Meter<'_>) -> Result<T, ReadError> + Send + Sync + 'static>,
 ) -> Result<Result<T, ReadError>, JoinError> {

@@ -17,7 +17,7 @@ use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
 use super::offload::offload;
 use super::operations::{DeleteBody, PutBody};
-use super::place::Place;
+use super::place::JsonPath;
 use super::txn::converted;
 use crate::command::{Op, Txn};
 use crate::config::Limits;
@@ -65,7 +65,7 @@ pub(super) struct BatchAnswer {
 }
 
 impl BatchOp {
-    fn into_op(self, place: &Place<'_>, limits: &Limits) -> Result<Op, Failure> {
+    fn into_op(self, place: &JsonPath<'_>, limits: &Limits) -> Result<Op, Failure> {
         match (self.put, self.delete) {
             (Some(put), None) => {
                 let place = place.field("put");
@@ -90,7 +90,7 @@ impl BatchOp {
 }
 
 fn check_size(
-    place: &Place<'_>,
+    place: &JsonPath<'_>,
     what: &'static str,
     size: usize,
     limit: usize,
@@ -102,7 +102,7 @@ fn check_size(
     Err(Failure::Part { place: place.to_string(), error: Error::TooLarge { what, size, limit, option } })
 }
 
-fn refuse_previous(wanted: bool, place: &Place<'_>) -> Result<(), Failure> {
+fn refuse_previous(wanted: bool, place: &JsonPath<'_>) -> Result<(), Failure> {
     if wanted {
         Err(place.field("previous").refuse("is not answered by a batch; use /v1/txn"))
     } else {
@@ -148,8 +148,8 @@ pub(super) async fn batch(mut call: Call) -> Result<HttpResponse, Failure> {
     let total = body.operations.len();
     let bytes = size_of_val(body.operations.as_slice());
     let convert = move || {
-        let convert = |op: BatchOp, place: &Place<'_>| op.into_op(place, &limits);
-        let operations = converted(body.operations, &Place::Root.field("operations"), convert)?;
+        let convert = |op: BatchOp, place: &JsonPath<'_>| op.into_op(place, &limits);
+        let operations = converted(body.operations, &JsonPath::Root.field("operations"), convert)?;
         Ok::<_, Failure>(parted(operations, max_txn_ops))
     };
     let parts = offload(bytes, convert).await?;

@@ -24,7 +24,7 @@ use rustix::net::Shutdown;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::edge::descriptors::{Connections, Party, Place};
+use crate::edge::descriptors::{ConnectionPermit, Connections, Party};
 use crate::sockets::{self, Client};
 
 /// How often a worker looks at its connections.
@@ -57,7 +57,7 @@ pub(super) struct Connection {
     client: Client,
     is_for_clients: bool,
     is_for_peers: bool,
-    place: RefCell<Option<Place>>,
+    place: RefCell<Option<ConnectionPermit>>,
     phase: Cell<Phase>,
     /// When the phase began, as of the worker's last turn.
     since: Cell<Instant>,
@@ -93,7 +93,7 @@ impl Connection {
         self.is_for_peers
     }
 
-    /// Notes that a request is being answered, until its [`Answer`] is dropped.
+    /// Notes that a request is being answered, until its [`ResponseBody`] is dropped.
     pub(super) fn begin(&self) {
         self.enter(Phase::Busy);
     }
@@ -116,7 +116,7 @@ impl Connection {
     }
 
     fn party(&self) -> Option<Party> {
-        self.place.borrow().as_ref().map(Place::party)
+        self.place.borrow().as_ref().map(ConnectionPermit::party)
     }
 
     fn enter(&self, phase: Phase) {
@@ -196,19 +196,19 @@ impl AsyncWrite for Socket {
 }
 
 /// The body of an answer, with which its connection's request ends.
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     body: BoxBody,
     connection: Option<Rc<Connection>>,
 }
 
-impl Answer {
+impl ResponseBody {
     /// An answer on `connection`.
     pub(super) fn new(body: BoxBody, connection: Option<Rc<Connection>>) -> Self {
         Self { body, connection }
     }
 }
 
-impl MessageBody for Answer {
+impl MessageBody for ResponseBody {
     type Error = <BoxBody as MessageBody>::Error;
 
     fn size(&self) -> BodySize {
@@ -223,7 +223,7 @@ impl MessageBody for Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
             connection.enter(Phase::Idle);
@@ -294,7 +294,7 @@ impl Worker {
         Some((Socket(connection), addr))
     }
 
-    fn place(&self) -> Option<Place> {
+    fn place(&self) -> Option<ConnectionPermit> {
         let place = self.places.admit(self.party);
         if place.is_some() || self.party == Party::Peer {
             return place;

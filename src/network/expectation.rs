@@ -17,9 +17,9 @@ use futures_util::Stream;
 use futures_util::future::{Either, LocalBoxFuture};
 use tokio::sync::oneshot;
 
-use super::connection::Answer;
+use super::connection::ResponseBody;
 
-type Answering = LocalBoxFuture<'static, Result<Response<Answer>, actix_web::Error>>;
+type Answering = LocalBoxFuture<'static, Result<Response<ResponseBody>, actix_web::Error>>;
 
 /// Stands in for a request whose handler is at work already and waits for the body.
 struct Begun(Answering);
@@ -31,7 +31,7 @@ struct Begun(Answering);
 /// The answer, if it comes without the body.
 pub(super) async fn expect<S>(app: Rc<S>, mut request: Request) -> Result<Request, Response<BoxBody>>
 where
-    S: Service<Request, Response = Response<Answer>, Error = actix_web::Error>,
+    S: Service<Request, Response = Response<ResponseBody>, Error = actix_web::Error>,
     S::Future: 'static,
 {
     let (wanted, asked) = oneshot::channel();
@@ -56,7 +56,7 @@ where
 /// Answers a request, or goes on with one that [`expect`] has begun.
 pub(super) fn answer<S>(app: &S, request: Request) -> Either<S::Future, Answering>
 where
-    S: Service<Request, Response = Response<Answer>, Error = actix_web::Error>,
+    S: Service<Request, Response = Response<ResponseBody>, Error = actix_web::Error>,
 {
     let begun = request.extensions_mut().remove::<Begun>();
     match begun {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::error::Failure;
-use super::place::Place;
+use super::place::JsonPath;
 use crate::command::{DeleteOp, PutOp};
 use crate::keyspace::KeyRange;
 
@@ -34,7 +34,7 @@ impl Given {
     }
 
     /// The bytes, if they are given, of the object at `place`.
-    pub(super) fn bytes(self, place: &Place<'_>) -> Result<Option<Bytes>, Failure> {
+    pub(super) fn bytes(self, place: &JsonPath<'_>) -> Result<Option<Bytes>, Failure> {
         match (self.text, self.base64) {
             ((_, None), (_, None)) => Ok(None),
             ((_, Some(text)), (_, None)) => Ok(Some(text.into())),
@@ -60,7 +60,7 @@ pub(super) struct NamedKeys {
 
 impl NamedKeys {
     /// The range, of the object at `place`.
-    pub(super) fn range(self, place: &Place<'_>) -> Result<KeyRange, Failure> {
+    pub(super) fn range(self, place: &JsonPath<'_>) -> Result<KeyRange, Failure> {
         let Self { key, prefix, start, end } = self;
         let ways = [&key, &prefix, &start].into_iter().filter(|given| given.is_some()).count();
         if ways != 1 {
@@ -85,7 +85,7 @@ impl NamedKeys {
 }
 
 /// A single key, which must be there, of the object at `place`.
-fn one_key(given: Given, place: &Place<'_>) -> Result<Bytes, Failure> {
+fn one_key(given: Given, place: &JsonPath<'_>) -> Result<Bytes, Failure> {
     let name = given.name();
     match given.bytes(place)? {
         None => Err(place.refuse("needs a key")),
@@ -177,7 +177,7 @@ pub(super) struct PutBody {
 
 impl PutBody {
     /// The operation at `place`.
-    pub(super) fn into_op(self, place: &Place<'_>) -> Result<PutOp, Failure> {
+    pub(super) fn into_op(self, place: &JsonPath<'_>) -> Result<PutOp, Failure> {
         let key = Given { text: ("key", self.key), base64: ("key_base64", self.key_base64) };
         let value = Given { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
         let key = one_key(key, place)?;
@@ -206,7 +206,7 @@ object_with_keys! {
 
 impl DeleteBody {
     /// The operation at `place`.
-    pub(super) fn into_op(mut self, place: &Place<'_>) -> Result<DeleteOp, Failure> {
+    pub(super) fn into_op(mut self, place: &JsonPath<'_>) -> Result<DeleteOp, Failure> {
         Ok(DeleteOp { keys: self.take_keys().range(place)?, want_previous: self.previous })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Serde's refusals come with a line and a column, from which [`locate`] reads
 //! the place; a part that is refused later, for its meaning, is reached by
-//! way of a [`Place`]. Both look at the text only when something is wrong with it.
+//! way of a [`JsonPath`]. Both look at the text only when something is wrong with it.
 
 use std::fmt;
 
@@ -16,24 +16,24 @@ const MAX_NAME_CHARS: usize = 32;
 /// The way to a part of a JSON document, made of borrowed steps so that it costs
 /// nothing as long as nothing is wrong.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Place<'a> {
+pub(super) enum JsonPath<'a> {
     /// The whole document.
     Root,
     /// A field of an object.
-    Field(&'a Place<'a>, &'static str),
+    Field(&'a JsonPath<'a>, &'static str),
     /// An item of a list.
-    Item(&'a Place<'a>, usize),
+    Item(&'a JsonPath<'a>, usize),
 }
 
-impl Place<'_> {
+impl JsonPath<'_> {
     /// The field `name` of what is here.
-    pub(super) fn field(&self, name: &'static str) -> Place<'_> {
-        Place::Field(self, name)
+    pub(super) fn field(&self, name: &'static str) -> JsonPath<'_> {
+        JsonPath::Field(self, name)
     }
 
     /// The item of what is here at `index`.
-    pub(super) fn item(&self, index: usize) -> Place<'_> {
-        Place::Item(self, index)
+    pub(super) fn item(&self, index: usize) -> JsonPath<'_> {
+        JsonPath::Item(self, index)
     }
 
     /// Says what is wrong here: `then[3].put.value_base64` and then `what`.
@@ -42,7 +42,7 @@ impl Place<'_> {
     }
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for JsonPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root => f.write_str("the body"),
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_place_is_told_by_its_steps() {
-        let (root, list, item) = (Place::Root, Place::Root.field("then"), Place::Root.item(4));
+        let (root, list, item) = (JsonPath::Root, JsonPath::Root.field("then"), JsonPath::Root.item(4));
         let inner = list.item(3);
         assert_eq!(inner.field("put").to_string(), "then[3].put");
         assert_eq!(item.to_string(), "[4]");

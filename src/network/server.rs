@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 
 use super::admission::Admission;
 use super::call::Shared;
-use super::connection::{Answer, Connection, Socket, Worker};
+use super::connection::{Connection, ResponseBody, Socket, Worker};
 use super::entrance::Entrance;
 use super::routes::Table;
 use super::traffic::HttpTraffic;
@@ -298,7 +298,7 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
                 }
                 Err(refusal) => refusal,
             };
-            Ok::<_, actix_web::Error>(response.map_body(|_, body| Answer::new(body, connection)))
+            Ok::<_, actix_web::Error>(response.map_body(|_, body| ResponseBody::new(body, connection)))
         }
     });
     // Both who answers and who sees to expectations has it.

@@ -138,12 +138,12 @@ pub(super) struct Counted<H> {
 }
 
 /// The answer of a counted handler.
-pub(super) struct Answer<R> {
+pub(super) struct CountedAnswer<R> {
     answer: R,
     passage: Passage,
 }
 
-impl<R> Answer<R> {
+impl<R> CountedAnswer<R> {
     fn new((passage, answer): (Passage, R)) -> Self {
         Self { answer, passage }
     }
@@ -154,17 +154,17 @@ where
     H: Handler<Args>,
     H::Output: Responder,
 {
-    type Output = Answer<H::Output>;
-    type Future = Map<Join<Ready<Passage>, H::Future>, fn((Passage, H::Output)) -> Answer<H::Output>>;
+    type Output = CountedAnswer<H::Output>;
+    type Future = Map<Join<Ready<Passage>, H::Future>, fn((Passage, H::Output)) -> CountedAnswer<H::Output>>;
 
     fn call(&self, args: Args) -> Self::Future {
         let (traffic, visits) = (Arc::clone(&self.traffic), self.visits.clone());
         let passage = Passage { traffic, visits, begun: Instant::now(), status: GONE };
-        join(ready(passage), self.handler.call(args)).map(Answer::new as fn(_) -> _)
+        join(ready(passage), self.handler.call(args)).map(CountedAnswer::new as fn(_) -> _)
     }
 }
 
-impl<R: Responder> Responder for Answer<R> {
+impl<R: Responder> Responder for CountedAnswer<R> {
     type Body = R::Body;
 
     fn respond_to(self, request: &HttpRequest) -> HttpResponse<R::Body> {

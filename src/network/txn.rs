@@ -13,7 +13,7 @@ use super::error::{ErrorAnswer, Failure};
 use super::kv::Item;
 use super::operations::{DeleteBody, Given, PutBody, object_with_keys};
 use super::paced::{self, CountedJson};
-use super::place::Place;
+use super::place::JsonPath;
 use super::query::CONSISTENCY;
 use crate::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use crate::error::Error;
@@ -144,7 +144,7 @@ pub(super) enum SortName {
 impl TxnBody {
     /// The transaction at `place`, which is the `depth`th of those inside one
     /// another.
-    fn into_txn(self, place: &Place<'_>, depth: usize) -> Result<Txn, Failure> {
+    fn into_txn(self, place: &JsonPath<'_>, depth: usize) -> Result<Txn, Failure> {
         if depth > MAX_TXN_DEPTH {
             return Err(place.refuse(format!("is nested more than {MAX_TXN_DEPTH} deep")));
         }
@@ -159,14 +159,14 @@ impl TxnBody {
 /// Converts the items of the list at `place`.
 pub(super) fn converted<T, U>(
     items: Vec<T>,
-    place: &Place<'_>,
-    mut convert: impl FnMut(T, &Place<'_>) -> Result<U, Failure>,
+    place: &JsonPath<'_>,
+    mut convert: impl FnMut(T, &JsonPath<'_>) -> Result<U, Failure>,
 ) -> Result<Vec<U>, Failure> {
     items.into_iter().enumerate().map(|(index, item)| convert(item, &place.item(index))).collect()
 }
 
 impl CompareBody {
-    fn into_compare(mut self, place: &Place<'_>) -> Result<Compare, Failure> {
+    fn into_compare(mut self, place: &JsonPath<'_>) -> Result<Compare, Failure> {
         let keys = self.take_keys().range(place)?;
         let value = Given { text: ("value", self.value), base64: ("value_base64", self.value_base64) };
         let target = match (self.target, value.bytes(place)?, self.number) {
@@ -200,7 +200,7 @@ impl CompareBody {
 }
 
 impl OpBody {
-    fn into_op(self, place: &Place<'_>, depth: usize) -> Result<Op, Failure> {
+    fn into_op(self, place: &JsonPath<'_>, depth: usize) -> Result<Op, Failure> {
         match (self.put, self.delete, self.get, self.txn) {
             (Some(put), None, None, None) => put.into_op(&place.field("put")).map(Op::Put),
             (None, Some(delete), None, None) => delete.into_op(&place.field("delete")).map(Op::Delete),
@@ -212,7 +212,7 @@ impl OpBody {
 }
 
 impl GetBody {
-    fn into_request(mut self, place: &Place<'_>) -> Result<RangeRequest, Failure> {
+    fn into_request(mut self, place: &JsonPath<'_>) -> Result<RangeRequest, Failure> {
         let keys = self.take_keys().range(place)?;
         if self.limit == Some(0) {
             return Err(place.field("limit").refuse("must be at least 1; leave it out for no limit"));
@@ -343,7 +343,7 @@ pub(super) async fn txn(mut call: Call) -> Result<HttpResponse, Failure> {
     let idempotency = call.idempotency()?;
     let mut permit = call.admit().await?;
     let body: TxnBody = call.json_of_objects(&mut permit, EXPECTED, size_of::<Op>()).await?;
-    let txn = body.into_txn(&Place::Root, 1)?;
+    let txn = body.into_txn(&JsonPath::Root, 1)?;
     let (revision, done) = call.caller().txn(txn.clone(), idempotency, consistency).await?;
 
     if !answers(&txn, &done) {

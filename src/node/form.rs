@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::config::{Config, Entrance, EtcdNode, Place, Plan};
+use crate::config::{Config, Entrance, EtcdNode, ListenAddr, Plan};
 use crate::consensus::Consensus;
 use crate::members::Members;
 use crate::service::Gathering;
@@ -111,8 +111,8 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
     tracing::info!("ready to serve client requests");
     for Entrance { place, speaks_tls } in &etcd.clients {
         let address = match place {
-            Place::Port(addr) => addr.clone(),
-            Place::Socket(path) => path.display().to_string(),
+            ListenAddr::Port(addr) => addr.clone(),
+            ListenAddr::Socket(path) => path.display().to_string(),
         };
         if *speaks_tls {
             tracing::info!(traffic = "grpc+http", address, "serving client traffic securely");

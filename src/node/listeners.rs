@@ -9,7 +9,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use super::StartError;
-use crate::config::{Config, Entrance, Place};
+use crate::config::{Config, Entrance, ListenAddr};
 use crate::etcd_api::Door;
 use crate::network;
 
@@ -60,8 +60,8 @@ impl Listeners {
         let places = etcd.clients.iter().map(|place| (place, false));
         let places = places.chain(etcd.probes.iter().map(|place| (place, true)));
         let grpc = places.map(|(Entrance { place, speaks_tls }, only_probes)| match place {
-            Place::Port(addr) => port(addr, *speaks_tls, only_probes),
-            Place::Socket(path) => socket(path, only_probes),
+            ListenAddr::Port(addr) => port(addr, *speaks_tls, only_probes),
+            ListenAddr::Socket(path) => socket(path, only_probes),
         });
         Ok(Self { http, peers, grpc: grpc.collect::<Result<_, _>>()? })
     }

@@ -38,7 +38,7 @@ const MAX_EQUAL_CONFLICTS: u32 = 3;
 const CONFLICT_PAUSE: Duration = Duration::from_secs(1);
 
 type Requests = stream::BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
-type Answer = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Opens the exchange; the answers come as a stream that ends with the exchange.
 ///
@@ -54,7 +54,7 @@ pub async fn open<S>(
     addr: String,
     conflicts: Conflicts,
     mut requests: S,
-) -> Result<stream::BoxStream<'static, Answer>, RPCError<TypeConfig>>
+) -> Result<stream::BoxStream<'static, AppendResult>, RPCError<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
@@ -166,7 +166,7 @@ struct Answers {
 }
 
 impl Answers {
-    async fn next(mut self) -> Option<(Answer, Self)> {
+    async fn next(mut self) -> Option<(AppendResult, Self)> {
         if self.ended {
             return None;
         }
@@ -223,7 +223,7 @@ impl Answers {
         }
     }
 
-    fn fail(mut self, error: RPCError<TypeConfig>) -> (Answer, Self) {
+    fn fail(mut self, error: RPCError<TypeConfig>) -> (AppendResult, Self) {
         self.ended = true;
         (Err(error), self)
     }
@@ -298,7 +298,7 @@ mod tests {
 
     /// The end of the exchange between a leader that has given up behind index 100 and a follower
     /// that has got as far as `matched`.
-    async fn answer_of(matched: u64) -> Answer {
+    async fn answer_of(matched: u64) -> AppendResult {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {

@@ -41,7 +41,7 @@ use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
-use crate::edge::load::{Asker, Place};
+use crate::edge::load::{Asker, CallPermit};
 use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
@@ -147,7 +147,7 @@ pub(super) struct Reading<'a> {
     pub(super) deadline: Deadline,
     /// The rules when it began, if authentication was on.
     rules: Option<Arc<Rules>>,
-    _place: Place<'a>,
+    _place: CallPermit<'a>,
 }
 
 impl Service {
@@ -211,7 +211,7 @@ impl Caller {
     ///
     /// # Errors
     /// [`Error::Overloaded`] or [`Error::Throttled`] when there is none for it.
-    pub(super) fn enter(&self, calls: CallKind, author: &Author) -> Result<Place<'_>, Error> {
+    pub(super) fn enter(&self, calls: CallKind, author: &Author) -> Result<CallPermit<'_>, Error> {
         let load = &self.service.load;
         if self.goes_on {
             return Ok(load.go_on(calls));
@@ -509,7 +509,7 @@ impl Caller {
     ///
     /// # Errors
     /// As [`Self::check`] and [`Self::enter`].
-    pub(super) async fn ask_for_work(&self, request: Request<'_>) -> Result<Place<'_>, Error> {
+    pub(super) async fn ask_for_work(&self, request: Request<'_>) -> Result<CallPermit<'_>, Error> {
         let author = self.ask(request).await?;
         self.enter(CallKind::Administration, &author)
     }

@@ -53,13 +53,13 @@ impl Kind {
 }
 
 /// The place of a call, given back when dropped.
-pub(crate) struct Place<'a> {
+pub(crate) struct CallPermit<'a> {
     of: &'a Places,
     kind: &'a Kind,
     caller: Option<&'a AtomicU32>,
 }
 
-impl Drop for Place<'_> {
+impl Drop for CallPermit<'_> {
     fn drop(&mut self) {
         if let Some(caller) = self.caller {
             caller.fetch_sub(1, Ordering::Relaxed);
@@ -104,7 +104,7 @@ impl Places {
     }
 
     /// Takes a place whether one is free or not; tells how many were free before.
-    pub(super) fn take_anyhow(&self, calls: CallKind) -> (Place<'_>, usize) {
+    pub(super) fn take_anyhow(&self, calls: CallKind) -> (CallPermit<'_>, usize) {
         let kind = self.kind(calls);
         let taken = kind.taken.fetch_add(1, Ordering::Relaxed);
         let common_taken = if taken < self.own {
@@ -116,14 +116,14 @@ impl Places {
         // moment.
         let common_taken = usize::try_from(common_taken.cast_signed()).unwrap_or(0);
         let free = self.own.saturating_sub(taken) + self.common.saturating_sub(common_taken);
-        (Place { of: self, kind, caller: None }, free)
+        (CallPermit { of: self, kind, caller: None }, free)
     }
 
     /// Takes a place for a call of `caller`.
     ///
     /// # Errors
     /// When none is free, or the caller has to leave those that are to others.
-    pub(super) fn take(&self, calls: CallKind, caller: Holder) -> Result<Place<'_>, NoPlace> {
+    pub(super) fn take(&self, calls: CallKind, caller: Holder) -> Result<CallPermit<'_>, NoPlace> {
         // A refusal drops it, and so gives back what was counted.
         let (mut place, free) = self.take_anyhow(calls);
         if free == 0 {
@@ -151,7 +151,11 @@ mod tests {
     }
 
     /// Takes places until one is refused.
-    fn take_all(places: &Places, calls: CallKind, who: impl Fn(u8) -> Holder) -> (Vec<Place<'_>>, NoPlace) {
+    fn take_all(
+        places: &Places,
+        calls: CallKind,
+        who: impl Fn(u8) -> Holder,
+    ) -> (Vec<CallPermit<'_>>, NoPlace) {
         let mut taken = Vec::new();
         loop {
             match places.take(calls, who((taken.len() % 256) as u8)) {

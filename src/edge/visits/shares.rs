@@ -42,10 +42,10 @@ impl Shares {
     ///
     /// # Errors
     /// [`Error::UserOverloaded`] when there is none.
-    pub(super) fn enter(&self, name: &str, bytes: usize) -> Result<Place, Error> {
+    pub(super) fn enter(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
         let share = self.share(name);
         let max = if self.max_requests == 0 { usize::MAX } else { self.max_requests };
-        let place = take(&share.requests, 1, max).then(|| Place { share, bytes: 0 });
+        let place = take(&share.requests, 1, max).then(|| UserPermit { share, bytes: 0 });
         let place = place.and_then(|mut place| place.holds(bytes).then_some(place));
         place.ok_or_else(|| self.refuse(name))
     }
@@ -78,12 +78,12 @@ impl Shares {
 
 /// The place of one request among those of its user, given back when dropped.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct UserPermit {
     share: Arc<Share>,
     bytes: usize,
 }
 
-impl Place {
+impl UserPermit {
     /// Whether the request may hold `bytes` in all.
     pub(super) fn holds(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
@@ -106,7 +106,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for UserPermit {
     fn drop(&mut self) {
         self.share.requests.fetch_sub(1, Ordering::Relaxed);
         if let Some(own) = &self.share.bytes {

@@ -100,7 +100,7 @@ async fn contend(
     contender: Contender,
     mut answer: oneshot::Sender<Result<Turn, Status>>,
 ) {
-    let taken = Place::take(&caller, contender).await;
+    let taken = QueuePosition::take(&caller, contender).await;
     // A token that is used elsewhere meanwhile, or not at all, ends before a long wait does.
     let caller = caller.lasting();
     let place = match taken {
@@ -135,7 +135,7 @@ async fn closed(waiting: Option<Waiting>) {
 }
 
 /// A contender's key.
-struct Place {
+struct QueuePosition {
     name: Bytes,
     key: Bytes,
     lease: i64,
@@ -150,7 +150,7 @@ struct Place {
     lost: &'static str,
 }
 
-impl Place {
+impl QueuePosition {
     async fn take(caller: &Caller, contender: Contender) -> Result<Self, Error> {
         let Contender { name, lease, value, lost } = contender;
         if lease != 0 {
@@ -399,8 +399,8 @@ mod tests {
         assert!(!contenders(b"a").contains(b"a0") && !contenders(b"a").contains(b"a"));
     }
 
-    fn place(created: i64, written: i64) -> Place {
-        Place {
+    fn place(created: i64, written: i64) -> QueuePosition {
+        QueuePosition {
             name: "n".into(),
             key: "n/7".into(),
             lease: 7,

@@ -9,7 +9,7 @@ use crate::NodeId;
 use crate::access::Request;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
 use crate::consensus::consistency::Consistency;
-use crate::edge::load::Place;
+use crate::edge::load::CallPermit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::members::greeting::Introduction;
@@ -27,7 +27,7 @@ const MAX_URL_BYTES: usize = 1_024;
 impl Caller {
     /// Whether the members, or who leads them, may be changed by the rules of now; gives the place of the
     /// call that does it.
-    pub(super) async fn may_change_members(&self) -> Result<Place<'_>, Error> {
+    pub(super) async fn may_change_members(&self) -> Result<CallPermit<'_>, Error> {
         self.may_manage().await?;
         self.service.hear_of_rules(self.patience()).await?;
         self.ask_for_work(Request::Manage).await

@@ -5,7 +5,7 @@ use crate::access::{AccessRefusal, Author, Request};
 use crate::command::{AlarmKind, Command, Outcome, Subject};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
-use crate::edge::load::Place;
+use crate::edge::load::CallPermit;
 use crate::error::Error;
 use crate::service::check::{check_key, check_value};
 
@@ -42,7 +42,7 @@ impl Caller {
 
     /// A place for a write, unless it would be answered too late. Writes that give room back while there
     /// is none never want for one.
-    fn enter_write(&self, command: &Command, author: &Author) -> Result<Place<'_>, Error> {
+    fn enter_write(&self, command: &Command, author: &Author) -> Result<CallPermit<'_>, Error> {
         let calls = command.write.traits().calls;
         if calls != CallKind::Writes || self.goes_on {
             return self.enter(calls, author);
