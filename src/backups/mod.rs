@@ -1,17 +1,18 @@
 //! Backups: all that takes the state out of a cluster, and brings it back.
 //!
 //! A running node makes a `backup` in one file or an `etcd_export`, and its `archivist` ships the log
-//! continuously, which `archive_check` proves by restoring it. None of it holds up a request.
+//! continuously, which `test_restore` proves by restoring it. None of it holds up a request.
+//! [`offline`] makes data folders of what these have left, on which no node runs yet.
 
+pub(crate) mod archivist;
 pub mod backup;
 pub mod etcd_export;
 #[cfg(not(feature = "simulation"))]
 pub mod offline;
+pub(crate) mod revision_times;
 pub mod status;
 
-pub(crate) mod archivist;
 mod listing;
-pub(crate) mod revision_times;
 mod start;
 #[cfg(not(feature = "simulation"))]
 mod test_restore;

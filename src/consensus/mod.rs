@@ -4,19 +4,19 @@
 //! carried to the leader if not. One that certainly was not carried out is tried again until its deadline,
 //! on whichever node leads by then. One whose fate is unknown never is: trying again could do it twice.
 
-pub mod read_index;
-
-mod backlog;
 pub(crate) mod consistency;
 pub(crate) mod counters;
+pub mod read_index;
+pub(crate) mod readiness;
+pub(crate) mod view;
+
+mod backlog;
 mod forwarded;
 mod forwarder;
 mod leadership;
 mod proposer;
-pub(crate) mod readiness;
 mod reads;
 mod token_clock;
-pub(crate) mod view;
 mod write_queue;
 
 use std::sync::Arc;
@@ -42,7 +42,6 @@ use crate::openraft_network::forward::ForwardError;
 
 /// The first pause before asking again when nothing new is known of the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
 /// The longest one.
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
 

@@ -1,12 +1,13 @@
 //! Leases over time: renewals go through the log, and the leader ends those whose time is up.
 //!
 //! A lease is part of the replicated state, so a change of the leader forgets nothing. No lease ends early:
-//! `lease_clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
+//! `clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
 //! the end of its lease wins.
+
+pub(crate) mod renewals;
 
 mod clock;
 mod lessor;
-pub(crate) mod renewals;
 
 use std::sync::{Arc, Weak};
 

@@ -3,31 +3,31 @@
 //! A cluster is founded, nodes join it as learners, are promoted, replaced and removed. A node id is never
 //! given to another node. Each file stands on those before it:
 //!
-//! 1. `introduction`, `calls`, `status`, `progress`: what members ask each other, and know of each other.
-//! 2. `succession`, `joining`, `voters`, `admission`: the steps that a leader takes.
-//! 3. `cluster`: a change as a whole, wherever it is asked for.
-//! 4. `founding`, `application`, `promotion`, `cards`, `feature_level`, `member_list`: those who ask.
+//! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
+//! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
+//! 3. `changes`: a change as a whole, wherever it is asked for.
+//! 4. `founding`, `join_request`, `promotion`, `cards`, `feature_level` and `list`: the users of all that.
+
+pub(crate) mod calls;
+pub mod changes;
+pub(crate) mod founding;
+pub mod greeting;
+pub(crate) mod join_request;
+pub mod list;
+pub(crate) mod progress;
+pub mod status;
+pub(crate) mod voters;
 
 mod cards;
 mod client_addrs;
 mod feature_level;
-pub(crate) mod founding;
 mod invitation;
-pub(crate) mod join_request;
 mod joint_consensus;
 mod leader_transfer;
 mod learners;
 mod pending_promotion;
 mod promotion;
 mod reconnect;
-
-pub(crate) mod calls;
-pub mod changes;
-pub mod greeting;
-pub mod list;
-pub(crate) mod progress;
-pub mod status;
-pub(crate) mod voters;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;

@@ -1,31 +1,27 @@
-//! The meaning of requests: the sole door to Raft and to the state.
+//! The service: the one door through which fronts reach Raft and the state.
 //!
-//! Fronts hand in commands and queries and get answers or an
-//! [`Error`](crate::error::Error); they need not know who leads. This layer
-//! proposes or forwards writes ([`writes`]), confirms reads ([`read_index`]),
-//! reads the local state ([`kv`], [`txn`]), keeps leases ([`lease`]) and alarms
-//! ([`alarm`], `space`), and guards changes of the membership ([`cluster`]). It knows no
-//! protocol.
+//! A front shows a call's credentials and gets a [`Caller`], which asks who may and hands the work to one of
+//! five parts: [`consensus`](crate::consensus), [`members`](crate::members), [`leases`](crate::leases),
+//! [`backups`](crate::backups) and [`upkeep`](crate::upkeep). Fronts get answers or an
+//! [`Error`](crate::error::Error), and need not know who leads. The service knows no protocol.
 //!
-//! A write that certainly was not carried out is tried again within the
-//! request's time limit, on whichever node leads by then. One whose fate is
-//! unknown never is: the caller is told so, since trying again could do it twice.
+//! Two things need no caller: the state of the node as [`probes`] tell it, and the calls of [`peers`].
 
 pub mod caller;
-mod login;
 pub mod metrics;
 pub mod peers;
-mod prefix_load;
 pub mod probes;
-mod stats;
 pub mod status;
 pub mod writes;
 
 mod check;
 mod credentials;
+mod login;
 mod logins;
 mod passwords;
+mod prefix_load;
 mod signed_tokens;
+mod stats;
 
 use std::sync::Arc;
 

@@ -1,15 +1,15 @@
 //! Upkeep: the work that keeps a node's data small and sound, without anybody's asking.
 //!
-//! `space` looks after the disk, `snapshots` after the length of the log, `compactor` after old revisions,
+//! `disk` looks after the disk, `snapshots` after the length of the log, `compactor` after old revisions,
 //! `quota` after the counts of quotas, and `integrity` after damage.
 
 pub mod integrity;
+pub(crate) mod snapshots;
 
 mod compactor;
 mod disk;
 mod quota;
 mod retention;
-pub(crate) mod snapshots;
 
 use std::sync::Arc;
 

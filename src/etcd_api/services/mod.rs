@@ -1,8 +1,8 @@
 //! etcd's services: what each call means in terms of the service layer.
 //!
 //! A service here translates: a message into a request of ours, the outcome into a message,
-//! and a failure into etcd's code and words. It decides nothing that another front would have
-//! to decide again, and touches neither Raft nor the disk.
+//! and a failure into etcd's code and words. Only locks and elections decide something here:
+//! `turn` says who holds one, by the keys that contenders have put. None touches Raft or the disk.
 
 mod auth;
 mod cluster;
