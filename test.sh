@@ -7,7 +7,7 @@
 #                             that have it in their path
 #   ./test.sh PART            one part:
 #
-#     checks      format and lints
+#     checks      format, lints, and the shape of the source
 #     unit        the tests of every package
 #     nodes       the tests in tests/cluster, of real nodes that are killed, frozen and cut off
 #     cluster     the scenario: three real processes, driven with curl
@@ -96,6 +96,7 @@ make_scratch() {
 
 checks() {
     step 'format' cargo fmt --all --check
+    step 'no circle of calls' scripts/shape.py
     step 'lints' quick clippy --workspace --all-targets --quiet -- -D warnings
 }
 
@@ -288,7 +289,7 @@ case $PART in
 esac
 [[ $PART == of || $PART == etcd ]] || ((${#ARGUMENTS[@]} == 0)) || die "$PART takes no arguments; see ./test.sh --help"
 
-install_system_packages e2fsprogs jq mount
+install_system_packages e2fsprogs jq mount python3
 require_cargo
 use_libraries
 SCRATCH=$(make_scratch)

@@ -1,0 +1,102 @@
+#!/usr/bin/env python3
+"""Measures the shape of the source: circles of calls, lines of code, and the largest structs.
+
+    scripts/shape.py [FOLDER]   of this checkout, or of the one in FOLDER
+
+It reads the source as text, so it follows a call only where the text tells the callee: a method of
+`self` or of a field of it, a method of a variable that is named like its type, a function that is
+imported. It fails if files of the service or its parts call each other in a circle.
+"""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
+# Their files can be read one after the other.
+IN_TURN = ("service", "upkeep", "backups", "leases", "members", "consensus", "local", "edge")
+COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}
+IMPL = re.compile(r"^impl(?:<.*?>)? (?:[\w:<>]+ for )?(?:Arc<)?(\w+).*?\{\n(.*?)^\}", re.M | re.S)
+STRUCT = re.compile(r"^((?:#\[.*\n)*)(?:pub\S* )?struct (\w+)[^;{(]*\{\n((?s:.*?))^\}", re.M)
+FIELD = re.compile(r"^    (?:pub\S* )?(\w+): (?:Arc<)?(\w*)", re.M)
+FUNCTION = r"^%s(?:pub\S* )?(?:async )?fn (\w+)"
+
+
+def code_of_files():
+    """The lines of each file without blank ones, comments, tests and what is generated."""
+    listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True)
+    for name in listed.stdout.splitlines():
+        comment = COMMENT.get(Path(name).suffix)
+        if comment and not re.search(r"(^|/)(tests|testing|generated|findings)(/|\.rs$)", name):
+            text = re.split(r"^#\[cfg\(.*test.*\n(?:pub\S* )?mod \w+ \{", (ROOT / name).read_text(), flags=re.M)[0]
+            yield name, [line for line in text.splitlines() if line.strip() and not line.strip().startswith(comment)]
+
+
+def calls(server):
+    """For each file, the other files of its folder whose functions it calls."""
+    methods, fields, functions = {}, {}, {}
+    for name, text in server.items():
+        for owner, body in IMPL.findall(text):
+            for method in re.findall(FUNCTION % "    ", body, re.M):
+                methods.setdefault((owner, method), []).append(name)
+        for _, owner, body in STRUCT.findall(text):
+            fields.setdefault(owner, {}).update(FIELD.findall(body))
+        for function in re.findall(FUNCTION % "", text, re.M):
+            functions.setdefault(function, []).append(name)
+
+    def nearest(name, homes):
+        """Several types have one name: the nearest one is meant."""
+        return max(homes, key=lambda home: sum(a == b for a, b in zip(name[:-3].split("/"), home[:-3].split("/"))))
+
+    for name, text in server.items():
+        called = set()
+        for owner, body in IMPL.findall(text) + [(None, text)]:
+            for first, path, method in re.findall(r"(?<![\w.])(\w+)((?:\s*\.\w+)*)\s*\.(\w+)\(", body):
+                receiver = owner if first == "self" else first.title()
+                for field in re.findall(r"\w+", path):
+                    receiver = fields.get(receiver, {}).get(field)
+                if (receiver, method) in methods:
+                    called.add(nearest(name, methods[receiver, method]))
+        imports = " ".join(re.findall(r"^use (?:crate|super|self)::[^;]*", text, re.M))
+        for module, function in re.findall(r"(?<![\w.:])(?:(\w+)::)?(\w+)\(", text):
+            homes = [home for home in functions.get(function, []) if not module or f"/{module}" in home]
+            if homes and (module or re.search(rf"\b{function}\b", imports)):
+                called.add(nearest(name, homes))
+        # Between folders, tests/tidy.rs holds all imports to one direction.
+        yield name, {other for other in called - {name} if Path(other).parts[1] == Path(name).parts[1]}
+
+
+def circles(called):
+    """The groups of files in which each leads to each other one."""
+    reached = {}
+    for name in called:
+        seen, left = set(), list(called[name])
+        while left:
+            if (other := left.pop()) not in seen:
+                seen.add(other)
+                left += called[other]
+        reached[name] = seen
+    groups = {frozenset(other for other in seen if name in reached[other]) for name, seen in reached.items()}
+    return sorted(sorted(group) for group in groups if len(group) > 1)
+
+
+def main():
+    code = dict(code_of_files())
+    server = {name: "\n".join(lines) + "\n" for name, lines in code.items() if re.fullmatch(r"src/.*\.rs", name)}
+    print(f"lines of code: {sum(map(len, code.values()))}, of the server {sum(len(code[name]) for name in server)}")
+    # A form in JSON has as many fields as its readers were promised.
+    structs = [
+        (len(FIELD.findall(body)), f"{owner} ({name})")
+        for name, text in server.items()
+        for attributes, owner, body in STRUCT.findall(text)
+        if "Serialize" not in attributes
+    ]
+    print("largest structs:", *(f"\n  {count} {struct}" for count, struct in sorted(structs, reverse=True)[:12]))
+    found = circles(dict(calls(server)))
+    print("circles of calls:", *(f"\n  {len(circle)} {' '.join(circle)}" for circle in found))
+    if any(Path(name).parts[1] in IN_TURN for circle in found for name in circle):
+        sys.exit(f"files of {', '.join(IN_TURN)} must not call each other in a circle")
+
+
+main()
