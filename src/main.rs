@@ -1,4 +1,12 @@
 //! The `kvorum` binary: flags → configuration → telemetry → start → wait.
+//!
+//! A node that has to mend its folder starts again by `exec`, in the same process. An exit code would need
+//! somebody who starts it again, and `kvorum local`, a shell and many containers don't. Supervisors see no
+//! process end and no signal is lost; sockets, files and their locks are closed, for all are opened with
+//! close-on-exec. If the program's file is gone, the process ends with 1.
+//!
+//! The process ends without the destructors of C++ statics, which would take RocksDB down under threads that
+//! nobody waits for.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;

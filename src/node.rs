@@ -3,6 +3,11 @@
 //! Wiring only. Starting goes from the disk outwards (folder, log, state, Raft,
 //! service, listeners), stopping from the listeners inwards, so that nothing is
 //! reachable before what it needs is there or after it is gone.
+//!
+//! A damaged folder is mended, and the listeners are bound, before the databases open. At the end a leader
+//! hands leadership over (3 s at most) while it still answers; requests in flight end, backups are cut off
+//! and append streams close; Raft stops; the state is flushed; the log is written and closed.
+//! `shutdown_timeout` bounds all of it, and cuts off only what a crash would.
 
 mod form;
 mod join;

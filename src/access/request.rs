@@ -1,4 +1,7 @@
 //! The rights that each request needs, for all requests there are.
+//!
+//! `Request::ask` is one exhaustive `match`, so that a new kind of request does not compile without an
+//! answer. Keys are named by the engine's own `KeyRange`, so that no second reading of a range exists.
 
 use bytes::Bytes;
 

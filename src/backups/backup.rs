@@ -4,6 +4,9 @@
 //! until the state gives files up. A thread that may block reads them, no faster than they are taken,
 //! and the copy goes with the end of that, or at the next start. Raft's log and snapshots have no
 //! part in it.
+//!
+//! The file's header (`crates/backup`) is read out of the copy. On a disk that runs short, a backup ends as
+//! soon as it keeps what the state has given up.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! The leader's end of forwarding: writes and questions that other nodes bring to this one.
+//!
+//! A node that is no member is refused, for it would never apply what is done for it.
 
 use std::sync::atomic::Ordering;
 

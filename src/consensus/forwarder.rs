@@ -2,6 +2,8 @@
 //!
 //! A write is answered only once it is applied here too: a client that wrote through this node
 //! finds the write in this node's own state (I1).
+//!
+//! A request has up to 512 writes or 1 MiB. At the leader they gather with its own.
 
 use std::future::Future;
 use std::sync::Arc;

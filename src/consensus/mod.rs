@@ -3,6 +3,9 @@
 //! Its users need not know who leads. A proposal is put into the log here if this node leads, and
 //! carried to the leader if not. One that certainly was not carried out is tried again until its deadline,
 //! on whichever node leads by then. One whose fate is unknown never is: trying again could do it twice.
+//!
+//! A follower waits for the leader that it asked only as long as it knows of no other, and half a second
+//! more: a leader that lost its power says nothing on connections that are there.
 
 pub(crate) mod consistency;
 pub(crate) mod counters;

@@ -8,6 +8,8 @@
 //!
 //! Openraft names as the leader who led last, also when nobody follows that one any more. Here
 //! a node has a leader as long as one is confirmed.
+//!
+//! The task looks about once a second, and sends the voters no message for it.
 
 mod logging;
 mod verdict;

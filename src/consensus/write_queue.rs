@@ -5,6 +5,8 @@
 //! more writes the busier the node is, and an idle one sends each write at once. The
 //! batches that end set the pace, unless enough writes have gathered to be worth a
 //! batch of their own, or the peers are so far away that each takes long.
+//!
+//! Writes wait for a batch 20 ms at most, and wake no thread while they gather.
 
 use std::collections::VecDeque;
 use std::future::Future;

@@ -4,6 +4,9 @@
 //! its bytes meanwhile. What is held is given back when its [`Held`] is dropped, whatever way the
 //! request ends. An answer counts from where its items are collected until it has left: the
 //! [`AnswerBytes`] that count it go with it.
+//!
+//! A read counts its answer by its `Room`. A command that is applied can't be refused, so its answer is
+//! counted afterwards (`Outcome::counted_in`), also where a forwarded outcome arrives.
 
 mod callers;
 

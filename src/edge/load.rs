@@ -8,6 +8,12 @@
 //! 2. A write that would be answered after its caller has gone is refused at once (`pace`).
 //! 3. Callers take turns where few are served at a time ([`Line`]).
 //! 4. The configuration may say how often somebody calls ([`rates`]).
+//!
+//! Fronts refuse blindly, for they know no more of a caller than its address; here the user and the request
+//! are known. Some room is always left for calls that others live by: renewals have a queue of their own,
+//! health and metrics take no place, and ends of leases, deletions and changes of the members have some
+//! places more in the fronts and a kind of their own here. A stream that has begun to answer can't be refused
+//! any more (`Caller::lasting`).
 
 mod line;
 mod places;

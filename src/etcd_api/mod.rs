@@ -12,6 +12,11 @@
 //!    that does not read its answers stops them being made.
 //! 3. Stopping waits for simple calls and ends streams with a status that clients go elsewhere
 //!    for. The rest is cut at the deadline.
+//!
+//! A call runs `server` → `gate` (counted by `traffic`, limited by `places`, its bytes by `arriving` and
+//! `leaving`) → `dispatch` → `services`. `authority` and `inflate.rs` of `crates/etcd-proto` make usual
+//! requests of unusual ones before anybody else sees them. The interface, its JSON form, the routes and the
+//! table of methods are generated from the definitions in that crate.
 
 mod arriving;
 mod authority;

@@ -8,6 +8,10 @@
 //! replicated clock which lay behind has at least its time to live in real time:
 //! at the grant the running clock was not further than the slack, and since then
 //! it ran no faster than time. All else that could go wrong makes leases longer.
+//!
+//! A tick (`LeaseTick`) comes about twice a second while there are leases, and counts only in a log entry of
+//! the term that it names. The clock is in milliseconds and the slack is half a second. An election makes
+//! leases longer by the time without a leader and at most one tick.
 
 use std::time::Duration;
 

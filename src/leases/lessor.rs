@@ -4,6 +4,9 @@
 //! are leases. Nothing is ended by it directly: it proposes, for its own term
 //! only, and what the log says happens. A keep-alive that the log holds before
 //! the end of its lease wins, so no answer to a keep-alive is ever taken back.
+//!
+//! An end is proposed only after a majority has confirmed that this node leads. One command removes at most
+//! 1,000 keys: a lease with more has ended at once, and loses the rest with the next ticks.
 
 use std::future::Future;
 use std::sync::Arc;

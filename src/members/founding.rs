@@ -8,6 +8,13 @@
 //!
 //! One member makes the cluster, which all know by its id. If it ends half way, its next run goes on with the
 //! cluster that it had begun, also if its folder is gone by then: the others know which one that was.
+//!
+//! That member is the one with the lowest id. All must have been started with the same list, and the while is
+//! two election timeouts: as long as a cluster without a leader may take to call each member that it misses.
+//! A folder with restored data makes a cluster by itself, so only this member may begin with one.
+//!
+//! Either way a cluster has a random 64-bit id. Each founder writes it into its `IDENTITY` before Raft is
+//! initialised, and refuses every other cluster from then on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

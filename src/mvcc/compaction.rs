@@ -10,6 +10,9 @@
 //! removals. For that the removals must be in a file, so they are flushed at the end:
 //! otherwise the space would come back with the next tens of megabytes of writes, which a
 //! full disk has no room for.
+//!
+//! Whole files are never dropped at once, although RocksDB could: that happens outside the order of batches,
+//! and a crash that takes the mark back would leave a hole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -11,6 +11,8 @@
 //! Every key has one place, which it shares with others and takes from them when it is written. So
 //! taking note costs little more than a copy: no order of use is kept. When all entries together take
 //! too much memory, places are emptied in turn.
+//!
+//! A search in the database goes through a skip list, which misses the processor's caches at every step.
 
 use std::collections::BTreeMap;
 

@@ -10,6 +10,9 @@
 //! - one of [`STRIDE`] replacements, so that no way is longer;
 //! - those with [`NEAR`] others or more before them at their revision, among which they would have to
 //!   be looked for.
+//!
+//! Noting every change under its key would cost each write a search in a second list as large as the first.
+//! Reads of the past pay for the saving with a few lookups more, and memory does not grow with the keys.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,11 @@
 //! Transactions: compare, choose a branch, run it at one revision.
+//!
+//! All compares are looked at first, nested ones too, then what the branches taken can't do, and only then is
+//! anything changed. A transaction that would remove more than 100,000 keys or 64 MiB is refused, for every
+//! replica holds them in memory. Compares and reads of ranges run while all other writes wait, so they have a
+//! fixed bound too: in keys and bytes, never in time, because all replicas must refuse the same (I3). All
+//! parts of an answer share one room. A transaction that reads a past revision is applied after the batch
+//! before it has been written, for a batch in the making has no past.
 
 use std::ops::ControlFlow;
 

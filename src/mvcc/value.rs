@@ -4,6 +4,9 @@
 //! overwritten: the change that replaced it names it too. It goes with the compaction of the change that replaced
 //! it. So who reads a record and then its value may find it gone, if both happened in between; who
 //! reads a [`View`] does not.
+//!
+//! Only large values lie apart, so that merging keys moves none, and counts, lists of keys and compares of
+//! revisions read none. Small ones stay in their records, so that a page of them is one scan.
 
 use bytes::Bytes;
 

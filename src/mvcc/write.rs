@@ -1,4 +1,11 @@
 //! Writes: one session collects the changes of one apply batch.
+//!
+//! Records enter the database in the order of their keys (`add_in_order`), because RocksDB looks for the
+//! place of each from that of the one before.
+//!
+//! A leap of the revision (`bump_revision`) is for restored stores, whose clients remember later revisions
+//! than there are. All before it is compacted, so that watches and reads of what this store never had meet a
+//! clear `compacted`. It takes a change of its own, which puts it into the state hash and is told to nobody.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

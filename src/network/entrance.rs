@@ -1,6 +1,10 @@
 //! The checks that each request passes before it is routed: its connection must have a place, and the
 //! web page that sent it, if one did, must be allowed to call. Here pages are also told from programs, for
 //! those of nodes may only read unless the operator lets them write.
+//!
+//! The mark of a page goes with its credentials, also through etcd's calls in JSON, and `Caller` refuses by
+//! it each request that may change something. So one place decides, by whichever call a page asks. On a port
+//! with TLS, members and clients are each kept to their own paths here.
 
 use std::borrow::Cow;
 use std::rc::Rc;

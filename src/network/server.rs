@@ -2,6 +2,9 @@
 //!
 //! Actix runs on threads of its own (one current-thread runtime per worker), so
 //! that neither Raft nor a slow client ever waits for the other's runtime.
+//!
+//! The server is composed here, because `actix_web::HttpServer` hands out no connection: one has to be cut
+//! off, counted and told from an idle one without a second descriptor (`connection.rs`).
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};

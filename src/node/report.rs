@@ -1,4 +1,9 @@
 //! The reports on a node to whoever supervises its process.
+//!
+//! The supervisor is told that a long start or end goes on, when the node serves, and then every ten seconds
+//! how it is. That comes only if Raft answers, so that a node whose Raft hangs is started again. A node
+//! counts as started once it answers reads; one that needs `kvorum init` first says so at once, and one
+//! without a majority after 30 seconds.
 
 use std::sync::Arc;
 use std::time::Duration;

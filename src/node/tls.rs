@@ -1,4 +1,8 @@
 //! The certificates of a node's links, as its configuration names them.
+//!
+//! One configuration is for clients and one for peers. Each listener gets an `Acceptor` and the transport a
+//! `Connector` (`crates/tls`), so the rest of the server sees only a stream of bytes, the names in its
+//! client's certificate, and whether it came by TLS.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,6 +7,8 @@
 //! The files are held against the checksums that were made when they were written. If one
 //! does not fit, the stream has no end, and the damage is this node's: it is found and
 //! withdraws, and another one sends what it has.
+//!
+//! Chunks have 256 KiB and go on a connection of their own, at most `snapshot_rate_bytes_per_second`.
 
 use std::fs::File;
 use std::future::Future;

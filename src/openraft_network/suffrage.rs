@@ -12,6 +12,13 @@
 //! The folder may be lost again at any time, and with it what the node has confirmed since.
 //! So an invitation is for one run of the node, which the leader asks for before it has its
 //! leadership confirmed: one that was made for an earlier run says too little.
+//!
+//! The position is in `IDENTITY`, and so outlives restarts. A folder that has `IDENTITY` and nothing else has
+//! lost its log too, and the node leaves its cluster before it makes a new one. If state or snapshots are
+//! left, the node does not start: the log may be on a disk that is not mounted.
+//!
+//! One gap is left: a candidate that was given this node's vote before the loss, stood still until the node
+//! had caught up, and only then wins the others. That takes a pause of its process that outlasts all this.
 
 use std::io;
 use std::sync::Arc;

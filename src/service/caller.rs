@@ -5,6 +5,17 @@
 //! allow it. `Caller::begin_read` has the order of every read. A write is judged here, so that
 //! what is refused takes no place in the log, and again where it is applied, by the rules of that
 //! moment.
+//!
+//! A write carries its `Author`: the user's name, and the revision of the rules at which the user was
+//! recognized. So a right that was taken away meanwhile does not count, nor does the login of a user who has
+//! another password since. Only the second judgement binds, and it comes before alarms and idempotency keys
+//! are looked at. The first may be out of date either way, so a refusal for want of a right is confirmed by a
+//! linearizable look. A read is judged again at its end if the rules have changed, for it may have waited for
+//! a place.
+//!
+//! Peers are believed: a forwarded command names its author (`docs/security.md` says what lets a node speak).
+//! So a node that may have missed the rules learns them before it carries a change of the members to the
+//! leader (`hear_of_rules`).
 
 pub mod alarms;
 pub mod history;

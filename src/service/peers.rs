@@ -2,6 +2,10 @@
 //!
 //! A front only carries them: Actix on a node, and a network of its own in a simulation. Members wait behind
 //! no client here, for none of the bounds on callers applies.
+//!
+//! That holds on a common port as on one of their own (`peer_addr`): they have connections that clients can't
+//! take (`edge/descriptors.rs`), a bound of their own on bytes, and Raft's runtime. On a common port only the
+//! threads that read from sockets are shared, and nothing that takes long runs there.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! Readers of the log and the state take note of it here, whatever else becomes of their read. The
 //! consequences are the service's business.
+//!
+//! `StorageError::is_damage` tells damage from a disk that refuses, from files that can't be opened, and from
+//! what a newer release wrote. If damage ends Raft or a start, the next start is the second look at it.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -4,6 +4,9 @@
 //! The file `CURRENT` names the one in use. It is replaced atomically, so a crash
 //! leaves the old generation or the new one, whole; what else lies in the folder
 //! is left over and goes at the next start. Nothing here knows what a state holds.
+//!
+//! So installing a snapshot is one rename. Readers of the old generation finish on it, and it is deleted in
+//! the background when the last one lets go.
 
 use std::fs;
 use std::io;

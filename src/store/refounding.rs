@@ -8,6 +8,10 @@
 //! A crash may come at any moment. As long as `IDENTITY` says so, each start begins anew with what lies
 //! there. It says something else only once state and log are on disk, by naming the new cluster.
 //! The new cluster has an id of its own, so that members of the former one are refused as those of any other.
+//!
+//! The state gets a log id of term 0, as the first entry of every cluster has one, and remains of an older
+//! log are removed. Raft then finds what it finds after every purge and restart: a node with a snapshot to
+//! build, and nobody else to ask for a vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -10,6 +10,9 @@
 //!
 //! All of this happens in a new generation of the state. Until it is whole and [taken](Laid::take) nothing has
 //! changed, and the next start clears what was interrupted.
+//!
+//! A flipped bit is flipped back in a copy, all records of which are then read by the checksums of their
+//! blocks and written anew. Running nodes do none of this: a peer's sound copy is the better one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -4,6 +4,10 @@
 //! read out of the checkpoint itself and so can't disagree with its data. A folder is deleted when
 //! the last one who reads it lets go, never earlier: a snapshot that is being sent outlives its
 //! successor's birth.
+//!
+//! To build one, the state is flushed and linked into `snapshots/unfinished-…`, every file is synced, and the
+//! folder renamed. Writes go on meanwhile. A snapshot that can't be built is tried again; only a state that
+//! can't be written any more stops the node.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -3,6 +3,9 @@
 //! A login is a command like others, so that its token is valid on all members at once. It is no
 //! part of the replicated state all the same: each member forgets a token that it has not seen for
 //! some time by its own clock, and all of them when it restarts. Clients then log in again.
+//!
+//! The number behind a token's dot is the log index that a node must have applied before it may call the
+//! token unknown.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

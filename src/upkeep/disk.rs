@@ -5,6 +5,13 @@
 //! that every replica refuses what would add data from the same log entry on. The leader disarms it
 //! for members that have left or fallen silent, for they can't. An alarm that somebody raised by
 //! hand is one of another kind and left alone.
+//!
+//! Nodes refuse such writes before they take room in the log, too. Room comes back without further writes: a
+//! compaction's removals are flushed and merged, and a snapshot that would keep the old files is built anew.
+//!
+//! `quota_bytes` counts the state as it is once files are merged (`Db::kept_bytes`): an operator can delete
+//! and compact but not hurry RocksDB, and files that come and go would have the alarm flap. An eighth lies
+//! between raising and disarming.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

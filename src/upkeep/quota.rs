@@ -3,6 +3,9 @@
 //! They are part of the replicated state, and what they refuse is refused where commands are applied,
 //! alike on every replica. The leader has the keys counted that were there before their quota: a part with
 //! each command, and the writes that wait get their turn in between.
+//!
+//! A single put beyond a quota is refused before it takes room in the log. For all else, and wherever writes
+//! race, the place in the log decides.
 
 use std::sync::Weak;
 use std::time::Duration;

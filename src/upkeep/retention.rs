@@ -3,6 +3,11 @@
 //! Both go by entries and by bytes, since entries weigh from a few bytes to many
 //! megabytes. A snapshot is built anew too when the one that is there is what keeps much
 //! on disk that the state has given up. Raft itself builds none unasked.
+//!
+//! No snapshot is built while one is being sent, so that the receiver finds the log where its snapshot ends.
+//! That has a bound: once the log takes more than the state does, or the disk runs short, a follower that
+//! holds it up is sent a snapshot, or the next one. Log that is not archived yet is kept too, on a part of
+//! the free disk; if that is not enough, the archive begins anew with a copy of the state.
 
 use crate::config::Config;
 use crate::store::Space;

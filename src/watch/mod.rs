@@ -33,6 +33,10 @@
 //!   were when there is room again.
 //! - A snapshot from a peer is no event: revisions only grow, and what the new
 //!   state holds up to its revision is read from there.
+//!
+//! The fronts pull (`etcd_api/services/watch.rs`, `network/watch.rs`), and encode a large message part by
+//! part as it is read, so that a revision is in memory once however many slow clients are told of it. When
+//! the node stops, the hub ends the sessions first, with a status that sends clients to another node.
 
 use std::fmt;
 use std::sync::Arc;

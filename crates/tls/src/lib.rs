@@ -7,6 +7,16 @@
 //! Members may share a listener with clients. They are told apart by the protocol that they name
 //! first ([`PEER_PROTOCOL`]), so that other authorities and names may count for them. Nothing here
 //! needs or sets a provider of cryptography for the whole process.
+//!
+//! - The first byte of a connection tells TLS from plain text, so one port serves both.
+//! - Files are looked at every two seconds, by their content, and not watched. That notices links that were
+//!   moved, and files that are replaced one after the other count once they fit each other. A new
+//!   configuration is for new handshakes; connections that are there go on.
+//! - Handshakes are work for strangers. They have 10 seconds, and a bound for each listener, an eighth of the
+//!   node's connections, at which the oldest makes room for the newest. An address that is refused is named
+//!   once a minute in the log.
+//! - Sessions are not taken up again where a certificate is demanded, nor between members: that would pass by
+//!   the look at it.
 
 mod accept;
 mod cause;

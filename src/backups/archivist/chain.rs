@@ -6,6 +6,9 @@
 //!
 //! A chain begins behind a copy of the state, and only once that is in the archive. If the log does not lead
 //! on from its end, another chain begins ([`copies`](super::copies)).
+//!
+//! Segments are named by what is in them, so the target need not know conditional writes. Readers follow the
+//! chain that leads further.
 
 use std::time::{Duration, Instant};
 

@@ -7,6 +7,14 @@
 //!
 //! It holds nothing up. It has a thread of its own, which yields to all others, and a target that fails,
 //! fills up or is slow only makes it later. Reading alone is done by threads of the node (`entries.rs`).
+//!
+//! The archive is the applied log, and no watch: committed entries are the same whoever leads, the state is a
+//! pure function of them (I3), and users, leases and idempotency keys are in them.
+//!
+//! Positions lie between two entries, and each object is named by the one at which it begins. A segment ends
+//! where the state is known, now or at a milestone (`store/state_machine/milestones.rs`), so that it tells
+//! the hash to which it leads. So a copy of the state is made first, the log shipped up to exactly there, and
+//! then the copy sent.
 
 pub(super) mod work;
 

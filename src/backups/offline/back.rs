@@ -2,6 +2,8 @@
 //!
 //! No data folder is made. The client compares and writes the keys; their past is that of the cluster, which
 //! the client reads by itself, or with `--from` a stored one, which is opened for it.
+//!
+//! Each key is written only if it is still as it was compared (`crates/cli/src/past/`).
 
 use std::ffi::OsString;
 use std::io;

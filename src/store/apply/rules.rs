@@ -1,4 +1,8 @@
 //! The users and roles that are a part of the state: one cell of the store.
+//!
+//! They are in snapshots and in the hash that nodes compare, and change no revision of the keys. Readers take
+//! an immutable copy, in which the rights of each user's roles are joined once. A change is flushed before it
+//! is answered, so that a node which crashes does not come back and serve by older rules.
 
 use std::sync::Arc;
 

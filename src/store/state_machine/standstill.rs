@@ -4,6 +4,9 @@
 //! applied is applied. The first entry whose outcome depends on something that can't be read is not, and
 //! neither is any after it: the state stands still, and is served by others. No snapshot is built of it, so that
 //! all of the log stays for the state that takes its place at the next start.
+//!
+//! The node may even lead, if nobody else can, to hand on what only its log has: a leader that died with
+//! entries on their way has the longest log.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

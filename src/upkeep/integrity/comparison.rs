@@ -5,6 +5,9 @@
 //!
 //! Members that agree prove something only if each of them came to its data by itself, and in the same way as
 //! this node. Such members are the witnesses.
+//!
+//! The revision is the newest that a majority of the voters has. A member that has compacted it or not
+//! reached it gives no answer, and one that lost its folder counts only once it has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

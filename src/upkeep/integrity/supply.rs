@@ -2,6 +2,8 @@
 //!
 //! The member keeps its log and its vote, and goes on with both. So any state will do that its log leads on
 //! from, whoever sends it, and whoever leads. It lies beside the damaged one until the next start.
+//!
+//! It goes by no message of Raft's, for Openraft refuses a snapshot of what the node has committed already.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //! the log and the newest snapshot that can be read; if there is none from which the log leads on, another
 //! member sends one first (`supply.rs`). Only where the log is damaged too, which the start finds out, do the
 //! others have to suffice without the node (`others.rs`).
+//!
+//! Meanwhile it sends no snapshots and hands leadership over; it still votes, and stands for election only
+//! while nobody leads. If all others are damaged too, or behind what its log has purged, it goes on serving
+//! what it can read. Data is made anew three times within an hour at most: copying mends no broken hardware.
 
 use std::sync::Arc;
 use std::time::Duration;
