@@ -3,7 +3,7 @@
 //! One process is one node: an Openraft instance over RocksDB that speaks HTTP.
 //! Read [`start_node`] first: it wires the parts in the order in which they
 //! depend on each other and names what each of them owns. A request then flows
-//! one way: `network` (or a peer) → `service` → Raft → `store` → `mvcc`.
+//! one way: `network` (or a peer) → `service` → `consensus` → Raft → `store` → `mvcc`.
 
 pub mod access;
 pub mod backups;

@@ -43,7 +43,8 @@ pub struct Backup {
 }
 
 impl Backups {
-    /// Copies the state, whose pieces then come as they are taken. The `place` is kept until the copy is gone.
+    /// Copies the state, whose pieces then come as they are taken. The `place` is kept until the copy is
+    /// gone.
     pub(crate) async fn make(&self, place: OwnedSemaphorePermit) -> Result<Backup, Error> {
         let (node, cluster) = (self.node.id(), self.node.cluster_id().unwrap_or_default());
         let (store, space) = (self.node.store.clone(), Arc::clone(&self.node.space));

@@ -18,8 +18,8 @@ use crate::metrics::Figures;
 /// The archive of the cluster, as the answering node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct BackupStatus {
-    /// The cluster by the name of its folder in the archive: 16 hexadecimal digits, which are its id, and 8 more
-    /// behind a dash if another cluster with that id has archived there before.
+    /// The cluster by the name of its folder in the archive: 16 hexadecimal digits, which are its id, and 8
+    /// more behind a dash if another cluster with that id has archived there before.
     pub cluster_id: Option<String>,
     /// The bucket or folder of the archive; absent if this node has none, and then all else says nothing.
     pub target: Option<String>,

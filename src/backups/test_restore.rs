@@ -2,9 +2,9 @@
 //!
 //! It goes the way that an operator goes after a disaster: the last copy of the state is read, the log that
 //! follows is applied, and hashes of the state are compared along that way. At its end all of it is read, and
-//! the hash of each change computed anew. A node that does not lead does it, as the leader has enough to do; a cluster of one has no other. The nodes agree by the archive itself:
-//! the first one to write there that the test of the day has begun makes it. `restore.rs` has the work
-//! itself.
+//! the hash of each change computed anew. A node that does not lead does it, as the leader has enough to do;
+//! a cluster of one has no other. The nodes agree by the archive itself: the first one to write there that
+//! the test of the day has begun makes it. `restore.rs` has the work itself.
 //!
 //! Checksums prove that objects are as they were written; only a restore proves that they make a state.
 

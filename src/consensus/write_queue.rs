@@ -46,7 +46,7 @@ pub(super) struct Bounds {
 }
 
 /// The way of writes to whoever carries them on, in the order in which they came. How many may wait
-/// is bounded by those who hand them over: each has a place (`places.rs`). Writes whose callers
+/// is bounded by those who hand them over: each has a place (`backlog/places.rs`). Writes whose callers
 /// have given up, and have no place any more, go when they are many.
 #[derive(Debug, Clone)]
 pub(super) struct WriteQueue {

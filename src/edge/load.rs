@@ -5,7 +5,7 @@
 //!
 //! 1. Each kind of calls has places that no other kind can take, and a caller who has most of them gets no
 //!    more ([`places`]).
-//! 2. A write that would be answered after its caller has gone is refused at once (`pace`).
+//! 2. A write that would be answered after its caller has gone is refused at once (`consensus/backlog/pace.rs`).
 //! 3. Callers take turns where few are served at a time ([`Line`]).
 //! 4. The configuration may say how often somebody calls ([`rates`]).
 //!

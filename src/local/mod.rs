@@ -195,7 +195,7 @@ impl LocalNode {
 
     /// Runs a read that may take thousands of keys from disk: not on a thread that serves
     /// others, few at a time, and not past the deadline or for a caller that is gone. It may
-    /// be begun anew; see [`super::scans`].
+    /// be begun anew; see `scans.rs`.
     pub(crate) async fn scan<T: Send + 'static>(
         &self,
         asker: Holder,

@@ -1,6 +1,6 @@
 //! This node's findings about its own data: whether it is damaged, and whether it differs from the others'.
 //!
-//! They are made in `integrity.rs`. Everything that answers for the data looks here first.
+//! They are made in `upkeep/integrity.rs`. Everything that answers for the data looks here first.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -25,8 +25,8 @@ struct Heard {
 }
 
 impl ClientAddrs {
-    /// Remembers what a member told of itself: where peers reach it, and where it listens to clients. Without a
-    /// listener of their own, those of etcd are served in JSON beside all others.
+    /// Remembers what a member told of itself: where peers reach it, and where it listens to clients. Without
+    /// a listener of their own, those of etcd are served in JSON beside all others.
     pub(super) fn remember(&self, id: NodeId, addr: &str, http_addr: &str, grpc_addr: Option<String>) {
         let mut members = self.members.lock();
         let heard = members.entry(id).or_default();

@@ -26,8 +26,7 @@ use crate::store::data_dir::LogPosition;
 /// Pause between two rounds; heartbeats name those who are still outside.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Lets members in that say that they belong to no cluster. Ends when Raft does, or when
-/// the node has gone.
+/// Lets members in that say that they belong to no cluster. Ends when Raft does, or when the node has gone.
 pub(super) async fn run(members: Weak<Members>, transport: Transport, mut view: watch::Receiver<View>) {
     // Members of which the log says already that they can't be let in.
     let mut outside = BTreeSet::new();

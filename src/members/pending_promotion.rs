@@ -37,7 +37,7 @@ impl PendingPromotion {
         *self.seeks.borrow()
     }
 
-    /// The same, to wait for. It ends with the service.
+    /// The same, to wait for. It ends with the node.
     pub(super) fn watch(&self) -> watch::Receiver<bool> {
         self.seeks.subscribe()
     }

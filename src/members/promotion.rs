@@ -1,7 +1,7 @@
 //! Has a learner ask for its vote by itself, once it has everything.
 //!
-//! An operator who adds a node says whether it is to vote, and the node notes that (`pending_promotion.rs`). From
-//! then on nobody has to wait for it: it asks the leader of the time, who checks what is checked of
+//! An operator who adds a node says whether it is to vote, and the node notes that (`pending_promotion.rs`).
+//! From then on nobody has to wait for it: it asks the leader of the time, who checks what is checked of
 //! every promotion (`changes.rs`).
 
 use std::sync::Weak;

@@ -600,7 +600,7 @@ impl Caller {
         if is_settled { Ok(()) } else { self.ask_until(reading.deadline, request).await.map(drop) }
     }
 
-    /// The same for what tells of no key, which no alarm forbids.
+    /// Waits and judges as [`Self::begin_read`] does, for what tells of no key, which no alarm forbids.
     pub(super) async fn look(
         &self,
         request: Request<'_>,

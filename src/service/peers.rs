@@ -66,7 +66,8 @@ pub trait PeerCall {
     fn body(&mut self, most: usize) -> impl Future<Output = Result<Bytes, Error>>;
 
     /// Hands the body's pieces on as they come, and counts them in `exchange`. One that breaks off, or whose
-    /// sender is silent for longer than `patience`, just ends: its reader notices that the end frame is missing.
+    /// sender is silent for longer than `patience`, just ends: its reader notices that the end frame is
+    /// missing.
     fn pieces(self, patience: Duration, exchange: Arc<Exchange>) -> mpsc::Receiver<Bytes>;
 }
 

@@ -1,7 +1,7 @@
 //! Damage that a node has met in its own files since it started.
 //!
 //! Readers of the log and the state take note of it here, whatever else becomes of their read. The
-//! consequences are the service's business.
+//! consequences are the business of `upkeep/integrity.rs`.
 //!
 //! `StorageError::is_damage` tells damage from a disk that refuses, from files that can't be opened, and from
 //! what a newer release wrote. If damage ends Raft or a start, the next start is the second look at it.

@@ -6,10 +6,10 @@
 //! whoever needs them, or by a reading of everything once a day.
 //!
 //! A node judges itself alone, and never by one look. It is damaged if a majority of all voters agrees on
-//! another hash, or if damage was met twice. Then it withdraws; see [`withdrawal`]. Its state is made anew out of
-//! its own log, or of what another member sends; see [`supply`]. Its log goes only if all other voters have
-//! everything; see [`others`]. If copies differ and no majority says which is right, all nodes say so and go
-//! on.
+//! another hash, or if damage was met twice. Then it withdraws; see [`withdrawal`]. Its state is made anew
+//! out of its own log, or of what another member sends; see [`supply`]. Its log goes only if all other voters
+//! have everything; see [`others`]. If copies differ and no majority says which is right, all nodes say so
+//! and go on.
 
 mod comparison;
 mod judgement;
@@ -59,8 +59,7 @@ pub struct Integrity {
     watch: WatchHub,
 }
 
-/// Looks each `interval`, and when damage is met. Ends when Raft does, or when the node
-/// has gone.
+/// Looks each `interval`, and when damage is met. Ends when Raft does, or when the node has gone.
 async fn run(integrity: Weak<Integrity>, interval: Duration, mut view: watch::Receiver<View>) {
     let begun = integrity
         .upgrade()

@@ -29,8 +29,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two parts of them, in which writes go on.
 const REST: Duration = Duration::from_millis(5);
 
-/// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when the node
-/// has gone.
+/// Has keys counted as long as this node leads. Follows `view` and ends when Raft does, or when the node has
+/// gone.
 pub(super) async fn run(upkeep: Weak<Upkeep>, mut view: watch::Receiver<View>) {
     while view.wait_for(|view| view.state == ServerState::Leader).await.is_ok() {
         let Some(upkeep) = upkeep.upgrade() else { return };

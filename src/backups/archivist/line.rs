@@ -70,7 +70,8 @@ impl Archivist {
         self.note_rivals(&all).await
     }
 
-    /// The end of a line. One that has nothing but a copy of the state tells too little where there are others.
+    /// The end of a line. One that has nothing but a copy of the state tells too little where there are
+    /// others.
     async fn find_end(&self, line: &Archive, has_others: bool) -> Result<Found, Trouble> {
         let end = match line.end().await {
             Err(error @ ArchiveError::Damaged { .. }) => return Ok(spoiled_by(&error)),
@@ -173,7 +174,8 @@ impl Archivist {
         Ok(line)
     }
 
-    /// Takes note of a line beside this cluster's, unless somebody has confirmed that this one is the right one.
+    /// Takes note of a line beside this cluster's, unless somebody has confirmed that this one is the right
+    /// one.
     async fn note_rivals(&mut self, lines: &[Archive]) -> Result<(), Trouble> {
         let Some(line) = &self.line else { return Ok(()) };
         let mut rivals: Vec<_> = lines.iter().map(Archive::cluster_id).collect();

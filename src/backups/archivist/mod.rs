@@ -3,7 +3,7 @@
 //! The leader adds the log that was applied every few seconds ([`chain`]), and a copy of the state once a day
 //! ([`copies`]). All of it comes from the log and the state of this node, so that neither compaction nor
 //! limits nor rights of users are in the way. The others look how far the archive has come, since each node
-//! keeps the log for it as long as it can afford to (`snapshots.rs`).
+//! keeps the log for it as long as it can afford to (`upkeep/snapshots.rs`).
 //!
 //! It holds nothing up. It has a thread of its own, which yields to all others, and a target that fails,
 //! fills up or is slow only makes it later. Reading alone is done by threads of the node (`entries.rs`).
@@ -86,7 +86,8 @@ struct Archivist {
     probes: Probes,
     /// Under which vote this node has led last, and where the archive was then.
     reign: Option<(Vote, Option<(u64, u64)>)>,
-    /// The folder that the target was when this node started, or has last seen an archive of its cluster there.
+    /// The folder that the target was when this node started, or has last seen an archive of its cluster
+    /// there.
     home: Option<(u64, u64)>,
     /// When a look was last taken at what there is, beside the work of a leader.
     looked: Option<Instant>,

@@ -77,8 +77,8 @@ impl Archivist {
         }
     }
 
-    /// Takes note of the folder that the target is now. If another one has its path later and is empty, no new
-    /// archive begins there, whoever leads.
+    /// Takes note of the folder that the target is now. If another one has its path later and is empty, no
+    /// new archive begins there, whoever leads.
     pub(super) async fn find_home(&mut self, archive: &Archive) {
         self.home = archive.place().await.ok().flatten();
     }

@@ -5,7 +5,8 @@
 //! new, empty cluster beside the lost one, whose archive is the newest. So somebody has to say which it is,
 //! unless only one of them had the moment that is wanted.
 //!
-//! Two clusters with one id are told from each other in the same way, once somebody has confirmed one of them.
+//! Two clusters with one id are told from each other in the same way, once somebody has confirmed one of
+//! them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -65,8 +66,8 @@ pub(super) async fn choose(target: &Target, args: &SourceArgs, until: Until) -> 
     Err(refusal(&all, args, location).await)
 }
 
-/// The one that is meant, if nobody has to be asked. Of a cluster that is `running`, keys of its own past come
-/// back, unless it may have been made by mistake in the place of a lost one.
+/// The one that is meant, if nobody has to be asked. Of a cluster that is `running`, keys of its own past
+/// come back, unless it may have been made by mistake in the place of a lost one.
 async fn choose_of<'a>(all: &'a [Candidate], running: Option<&str>, until: Until) -> Option<&'a Candidate> {
     let succeeded: BTreeSet<_> = all.iter().flat_map(|it| it.succeeded(all)).map(Candidate::id).collect();
     // Of two with its id, the one that was not confirmed is another cluster.

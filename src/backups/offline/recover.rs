@@ -6,9 +6,9 @@
 //! whole as others up to where it ends. Writes that only lost nodes had confirmed are gone, and nothing that
 //! is left can tell how many there were; whether there can be any, the members tell.
 //!
-//! All that is said rests on what was read: log and state of each folder, to the last byte. Of the node that is
-//! taken, a state that can't be read is made anew (`store/salvage.rs`), and gets what only damaged logs still have,
-//! before its folder changes.
+//! All that is said rests on what was read: log and state of each folder, to the last byte. Of the node that
+//! is taken, a state that can't be read is made anew (`store/salvage.rs`), and gets what only damaged logs
+//! still have, before its folder changes.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -250,8 +250,8 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// The plan for the folder that has the most. If no way leads to its state, that for one with a whole state from
-    /// which the logs lead as far.
+    /// The plan for the folder that has the most. If no way leads to its state, that for one with a whole
+    /// state from which the logs lead as far.
     fn best(all: &'a [Left]) -> Result<Self, Failure> {
         let most = choose(all)?;
         let others = most.others_of(all);
@@ -374,7 +374,8 @@ impl Left {
         all.iter().filter(|left| !std::ptr::eq(*left, self)).collect()
     }
 
-    /// The entries by which all that can be read of its log and those of `others` leads further than it has come.
+    /// The entries by which all that can be read of its log and those of `others` leads further than it has
+    /// come.
     fn beyond_log(&self, others: &[&Self]) -> Result<Vec<Entry>, StorageError> {
         let others: Vec<_> = others.iter().map(|other| &other.data).collect();
         beyond_log(&self.data, &self.holds, &others)
@@ -462,7 +463,8 @@ impl Left {
         lines
     }
 
-    /// The things to know before this folder is taken, with the last entry that the logs add together if they do.
+    /// The things to know before this folder is taken, with the last entry that the logs add together if they
+    /// do.
     fn warnings(&self, may_lack: bool, beyond: Option<&Entry>) -> Vec<String> {
         let end = beyond.map(|last| last.log_id).or(self.holds.end);
         let (last, committed) = (end.map_or(0, |end| end.index), self.holds.committed);

@@ -175,8 +175,8 @@ async fn rested<T>(work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Opens the restored state as a node would, and compares its hash once more. Then it reads everything, computes
-/// the hash of each change anew, and counts the keys.
+/// Opens the restored state as a node would, and compares its hash once more. Then it reads everything,
+/// computes the hash of each change anew, and counts the keys.
 fn count(place: &Path, replayed: &Replayed, may_go_on: &dyn Fn() -> bool) -> Result<u64, String> {
     let store = Store::open_read_only(place, &OPTIONS).map_err(text)?;
     let rules = stored_rules(&store).map_err(text)?;

@@ -1,8 +1,8 @@
 //! The places of calls that are carried out, or wait for that, by kind and by caller.
 //!
 //! Each kind has some places of its own, which no other can take, and all share the rest. Within a kind, a
-//! caller who holds many gets no more while few are left (`edge/inflight/callers.rs`). So neither a kind nor a
-//! caller takes all. Counting takes no lock and no memory for each caller: two callers in some thousand
+//! caller who holds many gets no more while few are left (`edge/inflight/callers.rs`). So neither a kind nor
+//! a caller takes all. Counting takes no lock and no memory for each caller: two callers in some thousand
 //! have the same counter, and count as one.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};

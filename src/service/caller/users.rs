@@ -40,7 +40,7 @@ impl Caller {
     /// The rules, for a look at the user `name`.
     ///
     /// # Errors
-    /// As [`Self::rules`], and [`AccessRefusal::UserNotFound`].
+    /// As [`Self::rules`], and `AccessRefusal::UserNotFound`.
     pub async fn rules_of_user(&self, name: &str) -> Result<Arc<Rules>, Error> {
         let rules = self.rules_for(Request::User(name)).await?;
         rules.user(name)?;
@@ -50,7 +50,7 @@ impl Caller {
     /// The rules, for a look at the role `name`.
     ///
     /// # Errors
-    /// As [`Self::rules`], and [`AccessRefusal::RoleNotFound`].
+    /// As [`Self::rules`], and `AccessRefusal::RoleNotFound`.
     pub async fn rules_of_role(&self, name: &str) -> Result<Arc<Rules>, Error> {
         let rules = self.rules_for(Request::Role(name)).await?;
         rules.role(name)?;
@@ -61,7 +61,7 @@ impl Caller {
     /// log in by a password.
     ///
     /// # Errors
-    /// As [`Self::rules`], and [`AccessRefusal::UserNotFound`].
+    /// As [`Self::rules`], and `AccessRefusal::UserNotFound`.
     pub async fn roles_behind(
         &self,
         name: &str,

@@ -55,7 +55,7 @@ impl Caller {
 }
 
 impl Watches {
-    /// The same with messages that take no further revision after `bytes`.
+    /// The same session, with messages that take no further revision after `bytes`.
     #[must_use]
     pub fn with_messages_of(self, bytes: usize) -> Self {
         Self { session: self.session.with_messages_of(bytes), ..self }

@@ -47,8 +47,8 @@ impl Caller {
         if calls != CallKind::Writes || self.goes_on {
             return self.enter(calls, author);
         }
-        // One whose caller has no patience for all those before it would only end with an unknown fate, and hold
-        // up the others.
+        // One whose caller has no patience for all those before it would only end with an unknown fate, and
+        // hold up the others.
         let entered = match self.service.consensus.expected_wait() {
             Some(expected) if expected > self.stays() => {
                 Err(self.service.load.too_late(expected, self.stays()))

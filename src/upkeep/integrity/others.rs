@@ -60,7 +60,8 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// The call whose headers `header` looks up, and that shows the secret `bearer`; `None` if no node makes it.
+    /// The call whose headers `header` looks up, and that shows the secret `bearer`; `None` if no node makes
+    /// it.
     pub fn of(header: impl Fn(&str) -> Option<&'a str>, bearer: Option<&'a str>) -> Option<Self> {
         let from = header(HEADER_FROM)?.parse().ok()?;
         Some(Self { from, cluster: header(HEADER_CLUSTER), addr: header(HEADER_ADDR), bearer })
@@ -94,8 +95,8 @@ impl Waiting {
         }
     }
 
-    /// The code and the words by which a call is refused, that of a peer if it is given. They name no file and no
-    /// address, for anybody may ask.
+    /// The code and the words by which a call is refused, that of a peer if it is given. They name no file
+    /// and no address, for anybody may ask.
     pub fn refuse(&self, call: Option<Call<'_>>) -> (&'static str, String) {
         if let Some(Call { from, addr: Some(addr), .. }) = call.filter(|call| self.is_of_member(call)) {
             *self.caller.lock() = Some((from, addr.to_owned()));
@@ -116,8 +117,8 @@ impl Waiting {
         self.data.belonging().map(|it| it.cluster_id.to_string())
     }
 
-    /// Waits until the other members suffice without this node. Within `pause` a leader notices that it has lost
-    /// its majority.
+    /// Waits until the other members suffice without this node. Within `pause` a leader notices that it has
+    /// lost its majority.
     ///
     /// # Errors
     /// When there is nobody to wait for, with what to do.
@@ -159,8 +160,8 @@ impl Waiting {
         greet(&self.transport, &self.data, self.secret.as_deref(), id, addr, None).await
     }
 
-    /// The members as one of `roster` knows them, or a leader that has called, if they have changed since and this
-    /// node still is one.
+    /// The members as one of `roster` knows them, or a leader that has called, if they have changed since and
+    /// this node still is one.
     async fn newer_roster(&self, roster: &Roster) -> Option<Roster> {
         let node = self.data.node_id();
         let ask = async |(id, addr): (NodeId, String)| {
@@ -168,7 +169,8 @@ impl Waiting {
         };
         let mut told: Vec<_> =
             join_all(roster.members_besides(node).into_iter().map(ask)).await.into_iter().flatten().collect();
-        // A member keeps them to itself if users have to say who they are by now, and a caller may be anybody then.
+        // A member keeps them to itself if users have to say who they are by now, and a caller may be anybody
+        // then.
         let caller = self.caller.lock().take().filter(|_| told.iter().all(|known| known.roster.is_some()));
         if let Some(caller) = caller {
             told.extend(ask(caller).await);

@@ -9,8 +9,7 @@ use crate::local::LocalNode;
 use crate::store::roster::Roster;
 use crate::tasks;
 
-/// Notes who the members are whenever that changes in `view`. Ends when Raft does, or when the node
-/// has gone.
+/// Notes who the members are whenever that changes in `view`. Ends when Raft does, or when the node has gone.
 pub(super) async fn keep(node: Weak<LocalNode>, mut view: watch::Receiver<View>) {
     let mut noted = Roster::default();
     loop {

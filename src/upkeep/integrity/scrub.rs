@@ -1,9 +1,9 @@
 //! Reads all files of this node now and then, so that damage is found while others have good copies.
 //!
-//! It reads the tables and values of state and log from the disk, past all caches, as the next start will have
-//! to, and holds each file against the checksum that was made when it was written. It takes its time. Once a
-//! read of somebody else has met damage it hurries: that may have been an error on the way from the disk, and
-//! now is the time to know. If it meets damage itself, it reads that file once more after a pause.
+//! It reads the tables and values of state and log from the disk, past all caches, as the next start will
+//! have to, and holds each file against the checksum that was made when it was written. It takes its time.
+//! Once a read of somebody else has met damage it hurries: that may have been an error on the way from the
+//! disk, and now is the time to know. If it meets damage itself, it reads that file once more after a pause.
 
 use std::ops::ControlFlow;
 use std::sync::Weak;
@@ -124,8 +124,8 @@ impl Part {
     }
 }
 
-/// Goes on with a reading on a thread that may block, at most `pace` bytes in a second. Answers how many bytes
-/// all files were; `None` if the node is stopping.
+/// Goes on with a reading on a thread that may block, at most `pace` bytes in a second. Answers how many
+/// bytes all files were; `None` if the node is stopping.
 async fn go_on(
     node: &Weak<LocalNode>,
     part: Part,

@@ -24,8 +24,8 @@ use crate::{NodeId, tasks};
 const LONGEST: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 impl Integrity {
-    /// True if this node's log leads from a snapshot of its own, or from its beginning, to the present. Reads the
-    /// whole snapshot.
+    /// True if this node's log leads from a snapshot of its own, or from its beginning, to the present. Reads
+    /// the whole snapshot.
     pub(super) async fn has_ground(&self) -> bool {
         let (store, purged) = (self.node.store.clone(), self.node.log.purged());
         let looking = tasks::spawn_blocking(move || store.leads_on_from(purged));

@@ -1,9 +1,9 @@
 //! The withdrawal of a node that knows its data to be damaged: it serves nobody, and gets sound data.
 //!
-//! Its log is whole, as far as it knows, so it keeps that and its vote. The next start makes the state anew out of
-//! the log and the newest snapshot that can be read; if there is none from which the log leads on, another
-//! member sends one first (`supply.rs`). Only where the log is damaged too, which the start finds out, do the
-//! others have to suffice without the node (`others.rs`).
+//! Its log is whole, as far as it knows, so it keeps that and its vote. The next start makes the state anew
+//! out of the log and the newest snapshot that can be read; if there is none from which the log leads on,
+//! another member sends one first (`supply.rs`). Only where the log is damaged too, which the start finds
+//! out, do the others have to suffice without the node (`others.rs`).
 //!
 //! Meanwhile it sends no snapshots and hands leadership over; it still votes, and stands for election only
 //! while nobody leads. If all others are damaged too, or behind what its log has purged, it goes on serving
@@ -63,8 +63,8 @@ pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'stati
 }
 
 impl Integrity {
-    /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in the
-    /// way, that is worth another try later.
+    /// Withdraws the node, whose data is damaged, and has the next start mend its folder. If something is in
+    /// the way, that is worth another try later.
     pub(super) async fn withdraw(&self, damage: &str) {
         let soundness = &self.node.soundness;
         if *soundness.rebuilds.borrow() {
