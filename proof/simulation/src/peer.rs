@@ -36,6 +36,7 @@ pub(crate) async fn serve(doors: &Doors, head: &Parts, body: Arriving) -> (Statu
         Error::Conflict { .. } => StatusCode::CONFLICT,
         Error::Unauthorized(_) => StatusCode::UNAUTHORIZED,
         Error::Invalid(_) => StatusCode::BAD_REQUEST,
+        Error::NotFound(_) => StatusCode::NOT_FOUND,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     let body = serde_json::json!({ "error": { "code": error.code(), "message": error.to_string() } });
