@@ -31,7 +31,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/scripts/lib.sh"
 # shellcheck source=scripts/steps.sh
 source "$ROOT/scripts/steps.sh"
 
-MORE='`./test.sh more` does the rest, in about twenty minutes on two cores:
+MORE='`./test.sh more` does the rest, in 15 to 25 minutes on two cores:
 the torture, the simulation, the clients of etcd, the console in a browser, Prometheus, backups on S3,
 the packages, the documentation and the fuzz targets.'
 

@@ -124,9 +124,9 @@ build() {
     ((${#selection[@]} > 0)) || selection=("${SERVER[@]}")
     use_libraries
     if [[ -f $ROCKSDB_LIB_DIR/librocksdb.a ]]; then
-        say "building Kvorum: up to ten minutes on two cores, seconds if nothing has changed"
+        say "building Kvorum: up to nine minutes on two cores, seconds if nothing has changed"
     else
-        say "building RocksDB, only this once, and Kvorum: 15 to 20 minutes on two cores"
+        say "building RocksDB, only this once, and Kvorum: about eleven minutes on two cores"
     fi
     # In a process group of its own, which ends with this script.
     set -m

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# RocksDB as a static library, in a seventh of the time that its crate takes.
+# RocksDB as a static library, in a fraction of the time that its crate takes.
 #
 #   scripts/rocksdb.sh         builds the library unless it is there, and prints its folder
 #   scripts/rocksdb.sh folder  only prints it
