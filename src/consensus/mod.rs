@@ -180,14 +180,16 @@ impl Consensus {
         loop {
             // Others can serve the client, who would wait here in vain.
             self.readiness.refuse_if_left_out()?;
+            view.borrow_and_update();
+            let has_leader = self.view.borrow().leader.is_some();
             // An attempt that begins too late to be answered could only turn
             // "not carried out" into "unknown".
             if deadline.has_passed() {
-                let reason = failure.unwrap_or_else(|| "its time was up before it began".to_owned());
-                return Err(Error::unavailable(reason));
+                let reason = failure.or_else(|| (!has_leader).then(|| self.why_no_leader()));
+                return Err(Error::unavailable(
+                    reason.as_deref().unwrap_or("its time was up before it began"),
+                ));
             }
-            view.borrow_and_update();
-            let has_leader = self.view.borrow().leader.is_some();
             failure = Some(if has_leader {
                 match attempt().await {
                     Ok(value) => return Ok(value),
@@ -271,6 +273,7 @@ mod tests {
 
     use super::*;
     use crate::consensus::view::View;
+    use crate::replica::testing::{NOWHERE, Node};
     use crate::{StoredMembership, Vote};
     use openraft::ServerState;
     use std::time::Duration;
@@ -299,5 +302,13 @@ mod tests {
         drop(sender);
         assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, None);
         assert!(begun.elapsed() < Duration::from_secs(30));
+    }
+
+    #[test]
+    fn a_write_that_has_no_time_left_is_told_why_there_is_no_leader() {
+        let node = Node::start(NOWHERE, |_| {});
+        let hasty = node.anyone().within(Duration::ZERO);
+        let refused = node.run(hasty.write(Command::put("k", "v"))).unwrap_err().to_string();
+        assert!(refused.contains("POST /init"), "{refused}");
     }
 }
