@@ -1,6 +1,6 @@
 //! This node's own parts, and what can be looked up in them without asking another node.
 //!
-//! Everything above the store is built on a [`LocalNode`]. It starts no task and knows no leader.
+//! Everything above the store is built on a `LocalNode`. It starts no task and knows no leader.
 
 pub(crate) mod scans;
 pub(crate) mod soundness;

@@ -6,9 +6,9 @@
 //! whoever needs them, or by a reading of everything once a day.
 //!
 //! A node judges itself alone, and never by one look. It is damaged if a majority of all voters agrees on
-//! another hash, or if damage was met twice. Then it withdraws; see [`withdrawal`]. Its state is made anew
-//! out of its own log, or of what another member sends; see [`supply`]. Its log goes only if all other voters
-//! have everything; see [`others`]. If copies differ and no majority says which is right, all nodes say so
+//! another hash, or if damage was met twice. Then it withdraws; see `withdrawal`. Its state is made anew
+//! out of its own log, or of what another member sends; see `supply`. Its log goes only if all other voters
+//! have everything; see `others`. If copies differ and no majority says which is right, all nodes say so
 //! and go on.
 
 mod comparison;
