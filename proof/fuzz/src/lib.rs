@@ -14,9 +14,14 @@ mod server {
     pub mod codec;
     pub mod command;
     pub mod error;
-    pub mod inflight;
     pub mod keyspace;
     pub mod raft_types;
+}
+
+/// The count of bytes in flight, which outcomes carry.
+#[path = "../../../src/edge"]
+pub mod edge {
+    pub mod inflight;
 }
 
 /// How log ids, votes, memberships and entries are written.
@@ -138,6 +143,15 @@ pub mod tls {
 
 /// Stands in for the configuration: what the rules for requests look at.
 pub mod config {
+    /// The kinds of calls that writes are of.
+    #[derive(Debug, Clone, Copy)]
+    pub enum CallKind {
+        /// Changes of keys.
+        Writes,
+        /// All others.
+        Administration,
+    }
+
     /// The largest request that may be allowed.
     pub const MOST_REQUEST_BYTES: usize = 62 << 20;
 
@@ -171,4 +185,4 @@ pub(crate) mod tasks {
 }
 
 pub use server::raft_types::{Entry, LogId, Member, NodeId, SnapshotMeta, TypeConfig, Vote};
-pub use server::{access, codec, command, error, inflight, keyspace};
+pub use server::{access, codec, command, error, keyspace};
