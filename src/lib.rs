@@ -36,8 +36,6 @@ pub mod replica;
 pub mod service;
 #[cfg(feature = "simulation")]
 pub mod simulation;
-#[cfg(not(feature = "simulation"))]
-mod sockets;
 pub mod store;
 #[cfg(not(feature = "simulation"))]
 pub mod supervisor;

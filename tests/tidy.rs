@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Vocabulary: imported by all, importing only each other.
-const VOCABULARY: [&str; 17] = [
+const VOCABULARY: [&str; 16] = [
     "access",
     "codec",
     "command",
@@ -24,7 +24,6 @@ const VOCABULARY: [&str; 17] = [
     "mutants",
     "raft_types",
     "simulation",
-    "sockets",
     "supervisor",
     "tasks",
     "telemetry",

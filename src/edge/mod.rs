@@ -1,10 +1,13 @@
 //! The edge: all that stands around a call, whichever front it comes through.
 //!
 //! [`descriptors`] bounds connections, [`origins`] says which web pages may call, [`inflight`] bounds the
-//! memory of requests and answers, `load` keeps callers from each other's load, and [`visits`] has users'
+//! memory of requests and answers, `gate` keeps callers from each other's load, and [`visits`] has users'
 //! limits and the access log.
 
-pub(crate) mod load;
+pub(crate) mod gate;
+
+#[cfg(not(feature = "simulation"))]
+pub(crate) mod sockets;
 
 pub mod descriptors;
 pub mod inflight;

@@ -23,14 +23,14 @@ mod authority;
 mod connection;
 mod dispatch;
 mod door;
-mod gate;
 mod health;
+mod interceptor;
 mod leaving;
-mod places;
 mod refusals;
 mod server;
 pub mod services;
 mod traffic;
+mod waiting;
 mod websocket;
 
 #[cfg(test)]
@@ -60,9 +60,9 @@ use arriving::{Arriving, CallBytes};
 use connection::Connection;
 pub use dispatch::Dispatch;
 pub use door::Door;
-use gate::{Bounds, Gate, caller_at};
 pub use health::Condition;
 use health::{Health, Probe};
+use interceptor::{Bounds, Gate, caller_at};
 use leaving::Leaving;
 pub use server::{GrpcServer, ServerOptions};
 pub use traffic::{CallCount, Traffic};

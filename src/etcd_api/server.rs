@@ -31,7 +31,7 @@ use super::leaving::STALL;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
 use crate::edge::descriptors::{Connections, Party, Shares};
-use crate::sockets::{self, Client};
+use crate::edge::sockets::{self, Client};
 
 /// The bytes that open every HTTP/2 connection.
 const PREFACE_BYTES: usize = 24;

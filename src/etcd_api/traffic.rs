@@ -8,7 +8,7 @@ use std::time::Duration;
 use kvorum_etcd_proto::{METHODS, method};
 use tonic::Code;
 
-use super::places::Places;
+use super::waiting::Places;
 use crate::metrics::{Figures, Histogram, Labels};
 
 /// gRPC's codes are 0 to 16.

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::task::JoinError;
 
+use crate::edge::gate::{Line, Turn};
 use crate::edge::inflight::Holder;
-use crate::edge::load::{Line, Turn};
 use crate::mvcc::{Meter, ReadError};
 use crate::tasks::Handle;
 

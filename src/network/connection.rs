@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::edge::descriptors::{ConnectionPermit, Connections, Party};
-use crate::sockets::{self, Client};
+use crate::edge::sockets::{self, Client};
 
 /// How often a worker looks at its connections.
 const TURN: Duration = Duration::from_secs(1);

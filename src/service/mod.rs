@@ -34,8 +34,8 @@ pub use crate::backups::status::{ArchiveMoment, ArchiveWindow, BackupStatus, Tes
 use crate::consensus::Consensus;
 pub use crate::consensus::consistency::Consistency;
 pub use crate::consensus::readiness::Contact;
+use crate::edge::gate::Load;
 use crate::edge::inflight::InflightBytes;
-use crate::edge::load::Load;
 use crate::edge::visits::Visits;
 use crate::leases::Leases;
 pub use crate::leases::renewals::LeaseRenewed;

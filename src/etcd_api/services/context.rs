@@ -8,9 +8,9 @@ use tonic::Request;
 use tonic::transport::server::TcpConnectInfo;
 
 use crate::edge::origins::ReadsOnly;
-use crate::etcd_api::gate::deadline;
+use crate::edge::sockets::Client;
+use crate::etcd_api::interceptor::deadline;
 use crate::service::{Caller, Credentials, Service};
-use crate::sockets::Client;
 
 /// The service layer, with what answers to etcd's clients carry besides.
 pub struct Context {

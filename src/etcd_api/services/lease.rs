@@ -13,7 +13,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Context, counted, leader, status};
-use crate::etcd_api::gate::demands_leader;
+use crate::etcd_api::interceptor::demands_leader;
 use crate::service::{Caller, LeaseRenewed};
 
 /// Keep-alives of one stream that are carried out together at most.

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use super::turn::{self, Contender};
 use super::{Context, status};
 use crate::command::{Command, Write};
-use crate::etcd_api::places::Waiting;
+use crate::etcd_api::waiting::Waiting;
 
 pub(super) struct LockService {
     context: Arc<Context>,

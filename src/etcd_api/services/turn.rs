@@ -23,7 +23,7 @@ use tonic::Status;
 use super::{Context, status};
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
 use crate::error::Error;
-use crate::etcd_api::places::Waiting;
+use crate::etcd_api::waiting::Waiting;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
 use crate::service::{Caller, Consistency, NotWatched};
 use crate::watch::{WatchMessage, WatchRequest};

@@ -23,7 +23,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Context, convert, leader, status};
-use crate::etcd_api::gate::demands_leader;
+use crate::etcd_api::interceptor::demands_leader;
 use crate::keyspace::{KeyRange, KeyValue, Record};
 use crate::mvcc::ChangeKind;
 use crate::service::{NotWatched, Watches};

@@ -427,7 +427,7 @@ async fn clients_that_vanish_are_noticed() {
     let client = TcpStream::connect(fixture.addr()).await.unwrap();
     let addr = client.local_addr().unwrap();
     let noticing = async {
-        while !crate::sockets::is_kept_alive(fixture.addr(), addr) {
+        while !crate::edge::sockets::is_kept_alive(fixture.addr(), addr) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

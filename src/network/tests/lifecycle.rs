@@ -203,7 +203,7 @@ fn clients_that_vanish_are_noticed() {
     let t = Fixture::new();
     let client = t.client();
     let addr = client.stream().local_addr().unwrap();
-    eventually(|| crate::sockets::is_kept_alive(t.addr(), addr));
+    eventually(|| crate::edge::sockets::is_kept_alive(t.addr(), addr));
 }
 
 fn raft(config: &mut web::ServiceConfig) {

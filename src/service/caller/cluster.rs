@@ -9,7 +9,7 @@ use crate::NodeId;
 use crate::access::Request;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
 use crate::consensus::consistency::Consistency;
-use crate::edge::load::CallPermit;
+use crate::edge::gate::CallPermit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::members::greeting::Introduction;

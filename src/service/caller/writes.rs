@@ -5,7 +5,7 @@ use crate::access::{AccessRefusal, Author, Request};
 use crate::command::{AlarmKind, Command, Outcome, Subject};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
-use crate::edge::load::CallPermit;
+use crate::edge::gate::CallPermit;
 use crate::error::Error;
 use crate::service::check::{check_key, check_value};
 

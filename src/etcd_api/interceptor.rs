@@ -30,9 +30,9 @@ use super::MAX_STREAMED_BYTES;
 use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
 use super::connection::{Answering, Connection, Lasting};
 use super::leaving::{Leaving, Remade, trailers};
-use super::places::{Places, RequestPermit, Waiting};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
+use super::waiting::{Places, RequestPermit, Waiting};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::edge::visits::{Front, Visit, Visits};
 
