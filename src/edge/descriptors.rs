@@ -5,12 +5,13 @@
 //! clients beyond that are refused ([`Connections`]). Clients can't take the places of peers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::pool::{Permit, Pool};
 use crate::metrics::Figures;
 
 /// With fewer descriptors a node with few threads does not start.
@@ -112,32 +113,11 @@ pub enum Party {
 /// The places for connections, of all listeners together.
 #[derive(Debug)]
 pub struct Connections {
-    clients: Pool,
-    peers: Pool,
-    guests: Pool,
+    clients: Arc<Pool>,
+    peers: Arc<Pool>,
+    guests: Arc<Pool>,
     refused: AtomicU64,
     warned: Mutex<Option<Instant>>,
-}
-
-#[derive(Debug)]
-struct Pool {
-    taken: AtomicUsize,
-    max: usize,
-}
-
-impl Pool {
-    fn new(max: usize) -> Self {
-        Self { taken: AtomicUsize::new(0), max }
-    }
-
-    fn take(&self) -> bool {
-        let more = |taken| (taken < self.max).then_some(taken + 1);
-        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
-    }
-
-    fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
-    }
 }
 
 impl Connections {
@@ -154,12 +134,18 @@ impl Connections {
 
     /// A place for a connection of `party`; `None` if there is none left. Peers that have no
     /// place of their own take one of the clients'.
-    pub fn admit(self: &Arc<Self>, party: Party) -> Option<ConnectionPermit> {
-        let place = |party| ConnectionPermit { party, of: Arc::clone(self) };
-        if self.pool(party).take() {
-            return Some(place(party));
+    pub fn admit(&self, party: Party) -> Option<ConnectionPermit> {
+        let take = |party| Some(ConnectionPermit { party, _place: self.pool(party).take()? });
+        take(party).or_else(|| if party == Party::Peer { take(Party::Client) } else { None })
+    }
+
+    /// Exchanges `place` for one of the peers' own, if one is free.
+    pub fn exchange_for_a_peers(&self, place: &mut ConnectionPermit) {
+        if place.party != Party::Peer
+            && let Some(free) = self.peers.take()
+        {
+            *place = ConnectionPermit { party: Party::Peer, _place: free };
         }
-        (party == Party::Peer && self.clients.take()).then(|| place(Party::Client))
     }
 
     /// Counts a connection that was refused, and warns of it now and then.
@@ -168,7 +154,7 @@ impl Connections {
         let mut warned = self.warned.lock();
         if warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
             *warned = Some(Instant::now());
-            let (places, refused) = (self.clients.max, self.refused());
+            let (places, refused) = (self.clients.max(), self.refused());
             tracing::warn!(
                 places,
                 refused,
@@ -179,8 +165,7 @@ impl Connections {
 
     /// Whether only few places are left for clients.
     pub fn is_nearly_full(&self) -> bool {
-        let Pool { taken, max } = &self.clients;
-        taken.load(Ordering::Relaxed) + max / 16 >= *max
+        self.clients.taken() + self.clients.max() / 16 >= self.clients.max()
     }
 
     /// Connections that are open.
@@ -190,7 +175,7 @@ impl Connections {
 
     /// The most that may be open.
     pub fn most(&self) -> usize {
-        self.clients.max + self.peers.max + self.guests.max
+        self.clients.max() + self.peers.max() + self.guests.max()
     }
 
     /// Connections that were refused since the start.
@@ -208,7 +193,7 @@ impl Connections {
         out.process_gauge("max_fds", "Files that the process may have open", limit());
     }
 
-    fn pool(&self, party: Party) -> &Pool {
+    fn pool(&self, party: Party) -> &Arc<Pool> {
         match party {
             Party::Client => &self.clients,
             Party::Peer => &self.peers,
@@ -220,29 +205,9 @@ impl Connections {
 /// A connection's place, given back when dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    party: Party,
-    of: Arc<Connections>,
-}
-
-impl ConnectionPermit {
     /// Whose place it is.
-    pub fn party(&self) -> Party {
-        self.party
-    }
-
-    /// Exchanges the place for one of `party`, if there is one.
-    pub fn exchange(&mut self, party: Party) {
-        if self.party != party && self.of.pool(party).take() {
-            self.of.pool(self.party).taken.fetch_sub(1, Ordering::Relaxed);
-            self.party = party;
-        }
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.of.pool(self.party).taken.fetch_sub(1, Ordering::Relaxed);
-    }
+    pub party: Party,
+    _place: Permit,
 }
 
 #[cfg(test)]
@@ -274,12 +239,12 @@ mod tests {
         assert!(admit(Party::Client).is_none());
         let mut peer = admit(Party::Guest).unwrap();
         assert!(admit(Party::Guest).is_none());
-        peer.exchange(Party::Peer);
-        assert_eq!((peer.party(), connections.open()), (Party::Peer, 3));
+        connections.exchange_for_a_peers(&mut peer);
+        assert_eq!((peer.party, connections.open()), (Party::Peer, 3));
         assert!(admit(Party::Peer).is_none());
         drop(client);
         let another = admit(Party::Peer).unwrap();
-        assert_eq!(another.party(), Party::Client);
+        assert_eq!(another.party, Party::Client);
         drop((second, peer, another));
         assert_eq!(connections.open(), 0);
     }

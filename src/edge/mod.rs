@@ -12,4 +12,5 @@ pub(crate) mod sockets;
 pub mod descriptors;
 pub mod inflight;
 pub mod origins;
+pub mod pool;
 pub mod visits;

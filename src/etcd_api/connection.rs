@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::edge::inflight::take;
+use crate::edge::pool::{Permit, Pool};
 
 /// The most that a connection may do at once. Each stream may have sent one small frame that was
 /// not read yet, for which the server's window for a connection has room.
@@ -26,14 +26,21 @@ pub(super) const MAX_LASTING: usize = 12_288;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Connection(Arc<Shared>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Shared {
     cut: Notify,
-    lasting: AtomicUsize,
+    lasting: Arc<Pool>,
     /// Answers of simple calls that are made and have not left.
     leaving: AtomicUsize,
     /// Grows whenever a part of one has left.
     taken: AtomicUsize,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        let (leaving, taken) = Default::default();
+        Self { cut: Notify::new(), lasting: Pool::new(MAX_LASTING), leaving, taken }
+    }
 }
 
 impl Connection {
@@ -51,18 +58,15 @@ impl Connection {
     ///
     /// # Errors
     /// When there are too many.
-    pub(super) fn last(&self) -> Result<Lasting, Status> {
-        if take(&self.0.lasting, 1, MAX_LASTING) {
-            return Ok(Lasting(self.clone()));
-        }
-        Err(Status::resource_exhausted(format!(
-            "etcdserver: the connection has {MAX_LASTING} streams and waiting calls already; put several watches \
-             on one stream, or open another connection"
-        )))
+    pub(super) fn last(&self) -> Result<Permit, Status> {
+        self.0.lasting.take().ok_or_else(|| {
+            Status::resource_exhausted(format!(
+                "etcdserver: the connection has {MAX_LASTING} streams and waiting calls already; put several watches \
+                 on one stream, or open another connection"
+            ))
+        })
     }
-}
 
-impl Connection {
     /// Notes an answer that is made, until it has left.
     pub(super) fn answer(&self) -> Answering {
         self.0.leaving.fetch_add(1, Ordering::Relaxed);
@@ -108,16 +112,6 @@ impl Drop for Answering {
     fn drop(&mut self) {
         self.connection.0.taken.fetch_add(1, Ordering::Relaxed);
         self.connection.0.leaving.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The place of a call that lasts.
-#[derive(Debug)]
-pub(super) struct Lasting(Connection);
-
-impl Drop for Lasting {
-    fn drop(&mut self) {
-        self.0.0.lasting.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

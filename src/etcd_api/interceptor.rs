@@ -28,12 +28,13 @@ use tonic::{Code, Status};
 
 use super::MAX_STREAMED_BYTES;
 use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
-use super::connection::{Answering, Connection, Lasting};
+use super::connection::{Answering, Connection};
 use super::leaving::{Leaving, Remade, trailers};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
 use super::waiting::{Places, RequestPermit, Waiting};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
+use crate::edge::pool::Permit;
 use crate::edge::visits::{Front, Visit, Visits};
 
 /// The simple calls that others live by: they end leases and turns, give room back, or mend the cluster. A
@@ -77,7 +78,7 @@ struct Passage {
     took: Option<Duration>,
     place: Option<Arc<RequestPermit>>,
     /// The place of a stream among those of its connection.
-    _lasting: Option<Lasting>,
+    _lasting: Option<Permit>,
     code: Option<Code>,
     visit: Option<Arc<Visit>>,
 }

@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::connection::{Connection, Lasting};
+use super::connection::Connection;
 use super::refusals::{stopped, too_many};
 use crate::edge::inflight::{SPARE_REQUESTS, take};
+use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 
 /// The places, and how many are taken.
@@ -46,7 +47,7 @@ enum Standing {
     InFlight,
     /// The call also has a place among those of its connection, if that has a bound.
     Waiting {
-        _lasting: Option<Lasting>,
+        _lasting: Option<Permit>,
     },
     /// The call has ended.
     Nowhere,

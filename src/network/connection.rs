@@ -101,7 +101,7 @@ impl Connection {
     /// Notes that a peer has made it, and no client.
     pub(super) fn is_a_peers(&self) {
         if let Some(place) = &mut *self.place.borrow_mut() {
-            place.exchange(Party::Peer);
+            self.worker.places.exchange_for_a_peers(place);
         }
     }
 
@@ -116,7 +116,7 @@ impl Connection {
     }
 
     fn party(&self) -> Option<Party> {
-        self.place.borrow().as_ref().map(ConnectionPermit::party)
+        self.place.borrow().as_ref().map(|place| place.party)
     }
 
     fn enter(&self, phase: Phase) {

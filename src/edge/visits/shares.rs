@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::edge::inflight::{InflightBytes, take};
+use crate::edge::inflight::InflightBytes;
+use crate::edge::pool::{Permit, Pool};
 use crate::error::Error;
 
 /// Users from whose number on those who ask for nothing are forgotten.
@@ -25,7 +26,7 @@ pub(super) struct Shares {
 #[derive(Debug)]
 struct Share {
     user: String,
-    requests: AtomicUsize,
+    requests: Arc<Pool>,
     /// `None` without a bound.
     bytes: Option<Arc<InflightBytes>>,
 }
@@ -44,8 +45,7 @@ impl Shares {
     /// [`Error::UserOverloaded`] when there is none.
     pub(super) fn enter(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
         let share = self.share(name);
-        let max = if self.max_requests == 0 { usize::MAX } else { self.max_requests };
-        let place = take(&share.requests, 1, max).then(|| UserPermit { share, bytes: 0 });
+        let place = share.requests.take().map(|place| UserPermit { _place: place, share, bytes: 0 });
         let place = place.and_then(|mut place| place.holds(bytes).then_some(place));
         place.ok_or_else(|| self.refuse(name))
     }
@@ -65,7 +65,8 @@ impl Shares {
             users.retain(|_, share| Arc::strong_count(share) > 1);
         }
         let bytes = (self.max_bytes > 0).then(|| self.all.part(self.max_bytes));
-        let share = Arc::new(Share { user: name.to_owned(), requests: AtomicUsize::new(0), bytes });
+        let requests = Pool::new(if self.max_requests == 0 { usize::MAX } else { self.max_requests });
+        let share = Arc::new(Share { user: name.to_owned(), requests, bytes });
         users.insert(name.to_owned(), Arc::clone(&share));
         share
     }
@@ -79,6 +80,8 @@ impl Shares {
 /// The place of one request among those of its user, given back when dropped.
 #[derive(Debug)]
 pub(super) struct UserPermit {
+    // Before the share, which may be forgotten once nobody has it.
+    _place: Permit,
     share: Arc<Share>,
     bytes: usize,
 }
@@ -108,7 +111,6 @@ impl UserPermit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        self.share.requests.fetch_sub(1, Ordering::Relaxed);
         if let Some(own) = &self.share.bytes {
             own.leave_alone(self.bytes);
         }
