@@ -14,6 +14,7 @@ use kvorum_manifest::Fault;
 use crate::NodeId;
 use crate::access::AccessRefusal;
 use crate::codec::DecodeError;
+use crate::edge::bound::Bound;
 
 /// Trouble with this node's own storage. The node stops.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -348,27 +349,12 @@ pub enum Error {
         /// When a retry makes sense.
         retry_after: Duration,
     },
-    /// Too much is waiting. Not carried out.
-    #[error("node {node} has too many requests waiting, or this caller's take too much memory; retry later")]
+    /// Refused for the sake of others. Not carried out.
+    #[error("{reason} (bound: {}); it was not carried out, try again in {} s", bound.name(), whole_seconds(*retry_after))]
     Overloaded {
-        /// The node that refused.
-        node: NodeId,
-    },
-    /// The user has too much in flight. Not carried out.
-    #[error(
-        "the user {user:?} has too many requests in flight, or they hold too much (max_user_inflight_requests, max_user_inflight_bytes); retry later"
-    )]
-    UserOverloaded {
-        /// The user.
-        user: String,
-    },
-    /// Refused for the sake of others: the caller has too many calls in progress, calls too often, or would have
-    /// gone before its answer. Not carried out.
-    #[error("{reason}; it was not carried out, try again in {} s", whole_seconds(*retry_after))]
-    Throttled {
-        /// `user_overloaded` if its caller alone is limited, else `overloaded`.
-        code: &'static str,
-        /// The caller who is limited, and the limit.
+        /// The bound that refused it.
+        bound: Bound,
+        /// The node, and the caller if that alone is held back.
         reason: String,
         /// When a retry makes sense.
         retry_after: Duration,
@@ -429,6 +415,15 @@ impl Error {
         Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER }
     }
 
+    /// [`Self::Overloaded`] in the usual words of `bound`, with the usual pause.
+    pub fn overloaded(node: NodeId, bound: Bound) -> Self {
+        Self::Overloaded {
+            bound,
+            reason: format!("node {node} has {}", bound.words().1),
+            retry_after: RETRY_AFTER,
+        }
+    }
+
     /// The stable machine-readable code.
     pub fn code(&self) -> &'static str {
         match self {
@@ -453,13 +448,13 @@ impl Error {
             Self::QuotaExceeded { .. } => "quota_exceeded",
             Self::Corrupt { .. } => "corrupt",
             Self::IdempotencyMismatch => "idempotency_mismatch",
-            Self::Conflict { code, .. } | Self::Throttled { code, .. } => code,
+            Self::Conflict { code, .. } => code,
             Self::Compacted { .. } => "compacted",
             Self::FutureRevision { .. } => "future_revision",
             Self::NotLeader { .. } => "not_leader",
             Self::Unavailable { .. } => "unavailable",
+            Self::Overloaded { bound, .. } if bound.is_one_callers() => "user_overloaded",
             Self::Overloaded { .. } => "overloaded",
-            Self::UserOverloaded { .. } => "user_overloaded",
             Self::ReadTimeout(_) | Self::StillRunning(_) | Self::CatchUp { .. } => "timeout",
             Self::Unknown { .. } => "outcome_unknown",
             Self::Damaged { .. } => "damaged",

@@ -33,7 +33,6 @@ use crate::command::place_of;
 use crate::config::{Config, ConsoleMode};
 use crate::consensus::Consensus;
 use crate::edge::descriptors::{self, Connections, Shares};
-use crate::edge::inflight::InflightBytes;
 use crate::edge::origins::Origins;
 use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
@@ -100,7 +99,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));
-    let Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight } = replica?;
+    let Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight: _ } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -110,13 +109,13 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let with_consoles = with_consoles(&origins, config, &service);
     let options = HttpOptions {
         acceptor: links.http(listeners.peers.is_empty()),
-        ..http_options(config, Arc::clone(&inflight), Arc::clone(&connections), with_consoles)
+        ..http_options(config, Arc::clone(&connections), with_consoles)
     };
     // Its answers may be long, and are made on the threads that send them. Without a port of its
     // own only what outlives a call runs there.
     let workers = if listeners.grpc.is_empty() { 1 } else { options.workers };
     let etcd_runtime = threads("kvorum-etcd", workers)?;
-    let etcd = etcd_api(config, &service, inflight, etcd_runtime.handle().clone(), origins);
+    let etcd = etcd_api(config, &service, etcd_runtime.handle().clone(), origins);
     let (traffic, http_traffic) = (Arc::clone(etcd.traffic()), Arc::clone(&options.traffic));
     let places = Arc::clone(&connections);
     etcd_runtime.spawn(links.keep_up_to_date());
@@ -280,7 +279,7 @@ impl Node {
             Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
         });
         let closed = log.close().await;
-        if let Some(visits) = service.visits().cloned() {
+        if let Some(visits) = service.gate.visits.clone() {
             // Without its last lines a node has ended all the same.
             let _ = tokio::task::spawn_blocking(move || visits.flush()).await;
         }
@@ -371,18 +370,11 @@ fn with_consoles(origins: &Origins, config: &Config, service: &Arc<Service>) -> 
 }
 
 /// The API for etcd's clients, on whichever port they come.
-fn etcd_api(
-    config: &Config,
-    service: &Arc<Service>,
-    inflight_bytes: Arc<InflightBytes>,
-    runtime: Handle,
-    origins: Arc<Origins>,
-) -> EtcdApi {
+fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: Arc<Origins>) -> EtcdApi {
     let context = Arc::new(Context::new(service.clone(), runtime));
     let options = EtcdOptions {
         max_request_bytes: config.limits.max_request_bytes,
-        max_inflight_requests: config.limits.max_inflight_requests,
-        inflight_bytes,
+        gate: Arc::clone(&service.gate),
         body_patience: config.limits.request_timeout,
         origins,
     };
@@ -397,17 +389,9 @@ fn grpc_options(config: &Config, connections: Arc<Connections>) -> ServerOptions
     }
 }
 
-fn http_options(
-    config: &Config,
-    inflight_bytes: Arc<InflightBytes>,
-    connections: Arc<Connections>,
-    origins: Arc<Origins>,
-) -> HttpOptions {
+fn http_options(config: &Config, connections: Arc<Connections>, origins: Arc<Origins>) -> HttpOptions {
     HttpOptions {
         workers: config.http_workers,
-        max_request_bytes: config.limits.max_request_bytes,
-        max_inflight_requests: config.limits.max_inflight_requests,
-        inflight_bytes,
         traffic: Arc::default(),
         connections,
         origins,

@@ -14,8 +14,8 @@ use openraft::{Config as RaftConfig, SnapshotPolicy};
 use crate::Raft;
 use crate::config::{Config, PeerEncoding};
 use crate::consensus::Consensus;
+use crate::edge::gate::Gate;
 use crate::edge::inflight::InflightBytes;
-use crate::edge::visits::{VisitOptions, Visits};
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 pub use crate::local::Addrs;
@@ -204,7 +204,7 @@ pub async fn start_replica(
 
     let signed_tokens = SignedTokens::of_options(&config.auth_token);
     let signed_tokens = signed_tokens.map_err(|error| StartError::Config(error.to_string()))?;
-    let visits = Visits::open(&visit_options(config), &inflight)?;
+    let gate = Gate::open(config.id, &config.limits, &inflight, config.access_log.as_deref())?;
     let node = LocalNode {
         config: config.clone(),
         addrs,
@@ -219,7 +219,7 @@ pub async fn start_replica(
         soundness: Soundness::of(&data, config.compare_interval.is_some()),
         scans: Scans::default(),
     };
-    let service = Service::start(node, &inflight, signed_tokens, visits);
+    let service = Service::start(node, gate, signed_tokens);
     let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.upkeep.integrity);
@@ -315,14 +315,6 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
                      more than the one before";
         StartError::Config(order.to_owned())
     })
-}
-
-fn visit_options(config: &Config) -> VisitOptions<'_> {
-    VisitOptions {
-        max_user_requests: config.limits.max_user_inflight_requests,
-        max_user_bytes: config.limits.max_user_inflight_bytes,
-        log: config.access_log.as_deref(),
-    }
 }
 
 #[cfg(test)]

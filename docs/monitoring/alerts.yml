@@ -176,7 +176,7 @@ groups:
 
       - alert: KvorumOverloaded
         expr: |
-          sum by (job, instance, calls, reason) (rate(kvorum_calls_refused_total{reason!="rate"}[5m])) > 0
+          sum by (job, instance, calls, reason) (rate(kvorum_calls_refused_total{reason!~"rate|user"}[5m])) > 0
         for: 10m
         labels:
           severity: warning
@@ -185,7 +185,8 @@ groups:
           description: >-
             Some calls are refused so that others are served; the reason is {{ $labels.reason }}. With
             "share", one caller asks for most, and the refusals name it; with "time", writes arrive
-            faster than they are answered; with "places", there are very many callers.
+            faster than they are answered; with "places", there are very many callers. The manual
+            lists all of them under "Overload".
 
       - alert: KvorumCertificateEnds
         expr: min by (job, instance, party, owner) (kvorum_tls_certificate_expiry_seconds) < 14 * 86400

@@ -26,6 +26,8 @@ use self::archivist::progress::Progress;
 use self::listing::Surveys;
 use self::revision_times::Moments;
 use crate::consensus::Consensus;
+use crate::edge::bound::Bound;
+use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
 use crate::members::Members;
@@ -47,6 +49,7 @@ pub(crate) struct Backups {
     surveys: Arc<Surveys>,
     /// The places of copies that are being made or read.
     exports: Arc<Semaphore>,
+    refusals: Refusals,
     started: Instant,
 }
 
@@ -56,6 +59,6 @@ impl Backups {
     /// # Errors
     /// [`Error::Overloaded`] when there is none.
     pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit, Error> {
-        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| Error::Overloaded { node: self.node.id() })
+        Arc::clone(&self.exports).try_acquire_owned().map_err(|_| self.refusals.by(Bound::Exports))
     }
 }

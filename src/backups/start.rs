@@ -12,11 +12,12 @@ use super::revision_times::Moments;
 use super::{Backups, EXPORTS_AT_ONCE};
 use super::{archivist, revision_times};
 use crate::config::ArchiveConfig;
+use crate::edge::refusals::Refusals;
 use crate::members::Members;
 
 impl Backups {
     /// Begins tasks that end with Raft, and keep nothing open while they wait.
-    pub(crate) fn start(members: &Arc<Members>) -> Arc<Self> {
+    pub(crate) fn start(members: &Arc<Members>, refusals: Refusals) -> Arc<Self> {
         let (node, consensus) = (&members.node, &members.consensus);
         let backups = Arc::new(Self {
             node: Arc::clone(node),
@@ -26,6 +27,7 @@ impl Backups {
             archivist: Arc::default(),
             surveys: Arc::default(),
             exports: Arc::new(Semaphore::new(EXPORTS_AT_ONCE)),
+            refusals,
             started: Instant::now(),
         });
         // All of it looks at the wall clock, which a simulation does not have.

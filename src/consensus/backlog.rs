@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use self::pace::Pace;
 use self::places::{NoPlace, WritePlaces};
-use crate::NodeId;
+use crate::edge::bound::Bound;
+use crate::edge::refusals::Refusals;
 use crate::error::Error;
 
 /// The writes that wait.
 pub(crate) struct Backlog {
-    node: NodeId,
+    refusals: Refusals,
     /// Writes that came through this node.
     own: WritePlaces,
     /// Writes that other nodes have handed to this one, apart so that neither takes the places of the other.
@@ -25,10 +26,10 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// An empty one of `node`, for `most` writes of its own and as many of other nodes.
-    pub(super) fn new(node: NodeId, most: usize) -> Self {
+    /// An empty one, for `most` writes of this node and as many of other nodes.
+    pub(super) fn new(refusals: Refusals, most: usize) -> Self {
         let [own, forwarded] = [most; 2].map(WritePlaces::new);
-        Self { node, own, forwarded, pace: Pace::new(Instant::now()) }
+        Self { refusals, own, forwarded, pace: Pace::new(Instant::now()) }
     }
 
     /// Counts a write of this node's among them, until what this gives is dropped.
@@ -46,8 +47,8 @@ impl Backlog {
 
     fn refusal(&self, reason: NoPlace) -> Error {
         match reason {
-            NoPlace::Taken => Error::Overloaded { node: self.node },
-            NoPlace::Stopping => Error::unavailable(format!("node {} is stopping", self.node)),
+            NoPlace::Taken => self.refusals.by(Bound::Backlog),
+            NoPlace::Stopping => Error::unavailable(format!("node {} is stopping", self.refusals.node)),
         }
     }
 

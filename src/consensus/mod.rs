@@ -38,7 +38,7 @@ use self::view::{View, why_no_leader};
 use self::write_queue::{Fate, WriteQueue};
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::deadline::Deadline;
-use crate::edge::inflight::InflightBytes;
+use crate::edge::gate::Gate;
 use crate::error::Error;
 use crate::local::LocalNode;
 use crate::openraft_network::forward::ForwardError;
@@ -64,8 +64,8 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Begins to follow Raft on `node`. Answers that the leader sends count among `inflight`.
-    pub(crate) fn start(node: &Arc<LocalNode>, inflight: &Arc<InflightBytes>) -> Arc<Self> {
+    /// Begins to follow Raft on `node`. Answers that the leader sends count in the memory of `gate`.
+    pub(crate) fn start(node: &Arc<LocalNode>, gate: &Gate) -> Arc<Self> {
         let LocalNode { config, raft, store, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
         let view = view::follow(raft, runtime, Arc::clone(&counters));
@@ -77,7 +77,7 @@ impl Consensus {
             store.watch_applied(),
             runtime,
             node.patience(),
-            Arc::clone(inflight),
+            Arc::clone(gate.memory()),
         );
         let read_index = ReadIndex::new(
             raft.clone(),
@@ -99,7 +99,7 @@ impl Consensus {
             started: tokio::time::Instant::now(),
         };
         let readiness = Readiness::start(lookout, runtime);
-        let backlog = Backlog::new(node.id(), config.limits.max_inflight_requests);
+        let backlog = Backlog::new(gate.refusals.clone(), config.limits.max_inflight_requests);
         let node = Arc::clone(node);
         Arc::new(Self { node, view, proposer, forwarder, read_index, readiness, backlog, counters })
     }

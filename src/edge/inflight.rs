@@ -11,17 +11,13 @@
 mod callers;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 pub use callers::{Holder, KnownHolder, SharedBytes, may_hold_more};
 
 /// Answers up to this size are not counted: counting them would cost more than it tells. As
 /// many of these as there may be requests in flight take as much as may be counted.
 pub const UNCOUNTED_ANSWER_BYTES: usize = 16 << 10;
-
-/// Requests that a front takes on beyond its bound, of those that others live by: they end leases, remove
-/// keys, or mend the cluster.
-pub const SPARE_REQUESTS: usize = 64;
 
 /// Counts the bytes in flight.
 #[derive(Debug)]
@@ -32,35 +28,44 @@ pub struct InflightBytes {
     whole: Option<Arc<Self>>,
     /// Whether the part is a caller's, who must leave some of the whole to others.
     is_callers: bool,
+    /// How often there was no room in these, or in a caller's share of them.
+    refused: AtomicU64,
 }
 
 impl InflightBytes {
     /// Nothing is in flight yet; at most `max` bytes may be.
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { held: AtomicUsize::new(0), max, whole: None, is_callers: false })
+        Self::within(None, max, false)
     }
 
     /// A part of these, of which at most `max` bytes may be in flight.
     pub fn part(self: &Arc<Self>, max: usize) -> Arc<Self> {
-        let whole = Some(Arc::clone(self));
-        Arc::new(Self { held: AtomicUsize::new(0), max, whole, is_callers: false })
+        Self::within(Some(Arc::clone(self)), max, false)
     }
 
     /// The part of one caller, which has no bound but what it must leave to others.
     fn share(self: &Arc<Self>) -> Arc<Self> {
-        let whole = Some(Arc::clone(self));
-        Arc::new(Self { held: AtomicUsize::new(0), max: usize::MAX, whole, is_callers: true })
+        Self::within(Some(Arc::clone(self)), usize::MAX, true)
+    }
+
+    fn within(whole: Option<Arc<Self>>, max: usize, is_callers: bool) -> Arc<Self> {
+        Arc::new(Self { held: AtomicUsize::new(0), max, whole, is_callers, refused: AtomicU64::new(0) })
     }
 
     /// Counts `bytes` more for a request that holds `own`; false, and nothing changed, if that is too much.
     fn grow(&self, bytes: usize, own: usize) -> bool {
         // Of a caller with a single request, that may take all there is: it often grows piece by piece.
         let others = || self.held().saturating_sub(own);
-        let is_greedy = |whole: &Arc<Self>| !may_hold_more(others(), whole.room());
-        if self.is_callers && bytes > 0 && self.whole.as_ref().is_some_and(is_greedy) {
+        if self.is_callers
+            && bytes > 0
+            && let Some(whole) = &self.whole
+            && !may_hold_more(others(), whole.room())
+        {
+            whole.refused.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         if !take(&self.held, bytes, self.max) {
+            self.refused.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         let fits = self.whole.as_ref().is_none_or(|whole| whole.grow(bytes, own));
@@ -115,6 +120,11 @@ impl InflightBytes {
         }
         let mut held = self.hold();
         held.grow(bytes).then(|| held.into())
+    }
+
+    /// How often there was no room.
+    pub fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
     }
 
     /// Bytes in flight.

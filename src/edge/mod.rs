@@ -4,13 +4,14 @@
 //! memory of requests and answers, `gate` keeps callers from each other's load, and [`visits`] has users'
 //! limits and the access log.
 
-pub(crate) mod gate;
-
 #[cfg(not(feature = "simulation"))]
 pub(crate) mod sockets;
 
+pub mod bound;
 pub mod descriptors;
+pub mod gate;
 pub mod inflight;
 pub mod origins;
 pub mod pool;
+pub mod refusals;
 pub mod visits;

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use self::log::{AccessLog, Line, cut};
 use self::shares::{Shares, UserPermit};
 use super::inflight::InflightBytes;
+use super::refusals::Refusals;
 use crate::access::{Author, Request};
 use crate::error::{Error, StorageError};
 use crate::metrics::Figures;
@@ -26,7 +27,7 @@ use crate::metrics::Figures;
 /// The outcome of a request whose client went away before there was one.
 const CANCELED: &str = "canceled";
 
-/// The things that are kept of requests.
+/// Users' limits and the access log.
 #[derive(Debug, Clone, Default)]
 pub struct VisitOptions<'a> {
     /// The requests that a user may have in flight; zero is no bound.
@@ -55,8 +56,10 @@ impl Visits {
     pub fn open(
         options: &VisitOptions<'_>,
         inflight: &Arc<InflightBytes>,
+        refusals: &Refusals,
     ) -> Result<Option<Self>, StorageError> {
-        let shares = Shares::new(options.max_user_requests, options.max_user_bytes, inflight);
+        let shares =
+            Shares::new(options.max_user_requests, options.max_user_bytes, inflight, refusals.clone());
         let log = options.log.map(AccessLog::open).transpose()?;
         Ok((shares.is_some() || log.is_some()).then(|| Self(Arc::new(Inner { shares, log }))))
     }
@@ -87,12 +90,8 @@ impl Visits {
         }
     }
 
-    /// Adds what was refused and lost.
+    /// Adds the lines that were lost.
     pub fn figures(&self, out: &mut Figures) {
-        if let Some(shares) = &self.0.shares {
-            let refused = "Requests refused because their user had too much in flight";
-            out.counter("user_limit_refusals", refused, shares.refused());
-        }
         if let Some(log) = &self.0.log {
             out.counter("access_log_lost_lines", "Lines of the access log that found no room", log.lost());
         }
@@ -133,7 +132,7 @@ impl Visit {
     /// Takes note of somebody who was found to be allowed to ask for this, or not.
     ///
     /// # Errors
-    /// [`Error::UserOverloaded`] when the user has too much in flight.
+    /// [`Error::Overloaded`] when the user has too much in flight.
     pub fn note(&self, author: Option<&Author>, request: Request<'_>) -> Result<(), Error> {
         let mut state = self.state.lock();
         if self.of.log.is_some() {

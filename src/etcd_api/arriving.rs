@@ -21,6 +21,7 @@ use tonic::codegen::StdError;
 
 use super::MAX_STREAMED_BYTES;
 use super::refusals::too_many;
+use crate::edge::bound::Bound;
 use crate::edge::inflight::{Held, InflightBytes};
 
 /// Of the bytes of a call, so many are not counted.
@@ -36,7 +37,7 @@ const UNDER_WAY: Duration = Duration::from_secs(1);
 /// The refusal of a request with `operations` that does not fit, as etcd words it.
 fn refused(operations: usize) -> Status {
     if operations < MANY_OPERATIONS {
-        return too_many();
+        return too_many(Bound::Memory);
     }
     Status::invalid_argument("etcdserver: too many operations in txn request")
 }
@@ -72,7 +73,7 @@ impl CallBytes {
     /// When that is too much.
     pub(super) fn reach(&self, bytes: usize) -> Result<(), Status> {
         let all = self.0.lock().all;
-        if bytes <= all || self.grow(bytes - all) { Ok(()) } else { Err(too_many()) }
+        if bytes <= all || self.grow(bytes - all) { Ok(()) } else { Err(too_many(Bound::Memory)) }
     }
 }
 

@@ -12,7 +12,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tonic::Status;
 
+use super::refusals::refused_by;
+use crate::edge::bound::Bound;
 use crate::edge::pool::{Permit, Pool};
+use crate::edge::refusals::Refusals;
 
 /// The most that a connection may do at once. Each stream may have sent one small frame that was
 /// not read yet, for which the server's window for a connection has room.
@@ -58,12 +61,14 @@ impl Connection {
     ///
     /// # Errors
     /// When there are too many.
-    pub(super) fn last(&self) -> Result<Permit, Status> {
+    pub(super) fn last(&self, refusals: &Refusals) -> Result<Permit, Status> {
         self.0.lasting.take().ok_or_else(|| {
-            Status::resource_exhausted(format!(
+            refusals.count(Bound::Streams, None);
+            let status = Status::resource_exhausted(format!(
                 "etcdserver: the connection has {MAX_LASTING} streams and waiting calls already; put several watches \
                  on one stream, or open another connection"
-            ))
+            ));
+            refused_by(Bound::Streams, status)
         })
     }
 
@@ -149,11 +154,11 @@ mod tests {
     #[test]
     fn what_lasts_leaves_room_for_other_calls_and_gives_its_place_back() {
         assert!(MAX_LASTING < MAX_STREAMS as usize);
-        let connection = Connection::default();
-        let mut lasting: Vec<_> = (0..MAX_LASTING).map(|_| connection.last().unwrap()).collect();
-        assert_eq!(connection.last().unwrap_err().code(), Code::ResourceExhausted);
-        Connection::default().last().unwrap();
+        let (connection, refusals) = (Connection::default(), Refusals::new(1));
+        let mut lasting: Vec<_> = (0..MAX_LASTING).map(|_| connection.last(&refusals).unwrap()).collect();
+        assert_eq!(connection.last(&refusals).unwrap_err().code(), Code::ResourceExhausted);
+        Connection::default().last(&refusals).unwrap();
         lasting.pop();
-        connection.last().unwrap();
+        connection.last(&refusals).unwrap();
     }
 }

@@ -7,7 +7,6 @@
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use hyper::{Request, Response};
 use tonic::Status;
@@ -45,18 +44,9 @@ impl Dispatch {
         Arc::make_mut(&mut self.services).push((name, Arc::new(carry_out)));
         self
     }
-}
 
-impl Service<Request<Body>> for Dispatch {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+    /// Hands `request` to its service.
+    pub(super) fn call(&self, request: Request<Body>) -> ResponseFuture {
         let parts = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
         let found = parts.and_then(|(asked, _)| self.services.iter().find(|(name, _)| *name == asked));
         match found {

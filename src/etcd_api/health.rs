@@ -25,7 +25,6 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use super::ETCD_LEVEL;
 use super::traffic::Traffic;
 use crate::command::{Alarm, AlarmKind};
-use crate::edge::visits::Visits;
 use crate::metrics::{Figures, Form};
 
 /// A node that is probed.
@@ -49,11 +48,6 @@ pub trait Condition: Send + Sync + 'static {
 
     /// Adds its figures under the names that etcd has for them.
     fn figures(&self, out: &mut Figures);
-
-    /// Takes note of each call, if anybody does.
-    fn visits(&self) -> Option<Visits> {
-        None
-    }
 }
 
 /// How often a watched health is looked at.

@@ -1,9 +1,9 @@
-//! The gate that every call passes, over gRPC and in JSON alike.
+//! The interceptor that every call of etcd's API passes, over gRPC and in JSON alike.
 //!
-//! It knows the table of methods and hardly anything of what they do: it counts calls by method
-//! and outcome, refuses simple calls above a number in flight and those that demand a leader while
-//! there is none, keeps deadlines, and ends streams when the node stops. Who asks is the services'
-//! business: etcd tells of some mistakes in a request first.
+//! It knows the table of methods and hardly anything of what they do: it counts calls by method and outcome,
+//! asks the node's [`Gate`] for their places, refuses those that demand a leader while there is none, keeps
+//! deadlines, and ends streams when the node stops. Who asks is the services' business: etcd tells of some
+//! mistakes in a request first.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -20,50 +20,31 @@ use hyper::http::Extensions;
 use hyper::{HeaderMap, Request, Response};
 use kvorum_etcd_proto::gateway::{PromptBody, Refusal};
 use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Code, Status};
 
-use super::MAX_STREAMED_BYTES;
 use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
 use super::connection::{Answering, Connection};
 use super::leaving::{Leaving, Remade, trailers};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
-use super::waiting::{Places, RequestPermit, Waiting};
-use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, SharedBytes, UNCOUNTED_ANSWER_BYTES};
+use super::waiting::{Standing, Waiting};
+use super::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
+use crate::edge::bound::Bound;
+use crate::edge::gate::{Api, Gate};
+use crate::edge::inflight::{AnswerBytes, Holder, UNCOUNTED_ANSWER_BYTES};
 use crate::edge::pool::Permit;
 use crate::edge::visits::{Front, Visit, Visits};
-
-/// The simple calls that others live by: they end leases and turns, give room back, or mend the cluster. A
-/// few of them find a place when all are taken.
-const LIVED_BY: [&str; 12] = [
-    "/etcdserverpb.Cluster/MemberAdd",
-    "/etcdserverpb.Cluster/MemberList",
-    "/etcdserverpb.Cluster/MemberPromote",
-    "/etcdserverpb.Cluster/MemberRemove",
-    "/etcdserverpb.KV/Compact",
-    "/etcdserverpb.KV/DeleteRange",
-    "/etcdserverpb.Lease/LeaseRevoke",
-    "/etcdserverpb.Maintenance/Alarm",
-    "/etcdserverpb.Maintenance/MoveLeader",
-    "/etcdserverpb.Maintenance/Status",
-    "/v3electionpb.Election/Resign",
-    "/v3lockpb.Lock/Unlock",
-];
 
 /// The simple calls that may wait for what others do.
 const MAY_WAIT: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The call whose request may become much larger than it is.
 const TXN: &str = "/etcdserverpb.KV/Txn";
-
-/// The part of the bytes in flight that requests of streams may hold besides.
-const STREAMED_SHARE: usize = 4;
-/// Room for one at least, and its compressed form.
-const LEAST_STREAMED: usize = 2 * MAX_STREAMED_BYTES;
 
 /// The header by which a call demands a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -76,9 +57,10 @@ struct Passage {
     begun: Instant,
     /// How long it took until its answer was made; only a simple call has one answer.
     took: Option<Duration>,
-    place: Option<Arc<RequestPermit>>,
-    /// The place of a stream among those of its connection.
-    _lasting: Option<Permit>,
+    /// The place of a simple call among those in flight, or of a stream among those of its connection.
+    place: Option<Permit>,
+    /// The place of a call that may wait, instead.
+    standing: Option<Arc<Mutex<Standing>>>,
     code: Option<Code>,
     visit: Option<Arc<Visit>>,
 }
@@ -97,35 +79,31 @@ impl Drop for Passage {
         // Without an outcome, the caller has gone before there was one.
         let code = self.code.unwrap_or(Code::Cancelled);
         self.calls.end(code, self.took.unwrap_or_else(|| self.begun.elapsed()));
-        if let Some(place) = &self.place {
-            place.leave();
-        }
         if let Some(visit) = &self.visit {
             visit.end(name_of(code));
         }
     }
 }
 
-/// Tells whether a leader is confirmed, without asking anybody.
-pub(super) type HasLeader = Arc<dyn Fn() -> bool + Send + Sync>;
-
-/// Lets calls through to `S`. Clones share what they count.
+/// Lets calls through to the services. Clones share what they count.
 #[derive(Clone)]
-pub(super) struct Gate<S> {
-    calls: S,
-    traffic: Arc<Traffic>,
-    bounds: Bounds,
-    /// The bytes of simple calls, of which a caller takes no more than leaves some to others.
-    inflight: SharedBytes,
-    /// Those of streams' requests, which may wait for their ends for as long as they like, and must
-    /// keep nobody else out.
-    streamed: Arc<InflightBytes>,
-    has_leader: HasLeader,
-    /// Takes note of each call, if anybody does.
-    visits: Option<Visits>,
-    closed: watch::Sender<bool>,
+pub(super) struct Interceptor {
+    shared: Arc<Shared>,
     /// True if its answers are made into others, and do not leave as they are.
     is_inner: bool,
+}
+
+struct Shared {
+    services: Dispatch,
+    gate: Arc<Gate>,
+    traffic: Arc<Traffic>,
+    /// The largest message of a call.
+    max_message_bytes: usize,
+    /// The time that each 64 KiB of a simple call's body may take.
+    body_patience: Duration,
+    /// Tells whether a leader is confirmed, without asking anybody.
+    has_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    closed: watch::Sender<bool>,
 }
 
 /// Counts the head of a request; an extension of it.
@@ -134,62 +112,48 @@ struct HeadBytes {
     _held: AnswerBytes,
 }
 
-/// The costs that calls may cause.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
-    /// Simple calls that are carried out at a time, and as many besides that wait.
-    pub(super) max_inflight: usize,
-    /// The largest message of a call.
-    pub(super) max_message_bytes: usize,
-    /// The time that each 64 KiB of a simple call's body may take.
-    pub(super) body_patience: Duration,
-}
-
-impl<S> Gate<S> {
-    /// A gate before `calls`, whose simple ones hold bytes of `inflight`.
-    pub(super) fn new(calls: S, bounds: Bounds, inflight: SharedBytes, has_leader: HasLeader) -> Self {
-        let traffic = Arc::new(Traffic::new(Places::new(bounds.max_inflight)));
+impl Interceptor {
+    /// An interceptor before `services`.
+    pub(super) fn new(
+        services: Dispatch,
+        gate: Arc<Gate>,
+        max_message_bytes: usize,
+        body_patience: Duration,
+        has_leader: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let (traffic, has_leader) = (Arc::new(Traffic::new(&gate)), Box::new(has_leader));
         let closed = watch::Sender::new(false);
-        let streamed = InflightBytes::new((inflight.whole().max() / STREAMED_SHARE).max(LEAST_STREAMED));
-        Self { calls, traffic, bounds, inflight, streamed, has_leader, visits: None, closed, is_inner: false }
-    }
-
-    /// The same gate, which lets `visits` take note of each call.
-    #[must_use]
-    pub(super) fn told_to(self, visits: Option<Visits>) -> Self {
-        Self { visits, ..self }
+        let shared = Shared { services, gate, traffic, max_message_bytes, body_patience, has_leader, closed };
+        Self { shared: Arc::new(shared), is_inner: false }
     }
 
     /// A call begins.
     fn visit(&self, name: &'static str, streams: bool, extensions: &Extensions) -> Option<Arc<Visit>> {
-        let visits = self.visits.as_ref()?;
+        let visits = self.gate().visits.as_ref()?;
         let from = extensions.get().and_then(|info: &TcpConnectInfo| info.remote_addr);
         let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
         Some(visits.begin(front, || name.into(), from))
     }
 
-    /// The same gate for a caller that makes other answers of those that it gives.
+    /// The same for a caller that makes other answers of those that it gives.
     #[must_use]
-    pub(super) fn inner(&self) -> Self
-    where
-        S: Clone,
-    {
+    pub(super) fn inner(&self) -> Self {
         Self { is_inner: true, ..self.clone() }
     }
 
-    /// The bytes of a new stream's requests.
-    pub(super) fn stream_bytes(&self) -> CallBytes {
-        CallBytes::of(&self.streamed)
+    /// The bounds of the node.
+    pub(super) fn gate(&self) -> &Arc<Gate> {
+        &self.shared.gate
     }
 
     /// Counts all that comes through.
     pub(super) fn traffic(&self) -> &Arc<Traffic> {
-        &self.traffic
+        &self.shared.traffic
     }
 
     /// Ends all streams and refuses new ones; simple calls go on.
     pub(super) fn close(&self) {
-        self.closed.send_replace(true);
+        self.shared.closed.send_replace(true);
     }
 
     /// The body of a call's only request, counted.
@@ -199,19 +163,19 @@ impl<S> Gate<S> {
             return self.weighed(name, body, bytes);
         }
         // The message counts besides as it was before it was compressed. A refusal stays what it is.
-        let body = inflated(body, self.bounds.max_message_bytes).map_err(Refusal);
+        let body = inflated(body, self.shared.max_message_bytes).map_err(Refusal);
         self.weighed(name, self.prompt(body, bytes), bytes)
     }
 
     /// The requests of a stream, counted.
     fn streamed(&self, body: Body) -> Body {
-        Body::new(Streamed::new(body, self.stream_bytes()))
+        Body::new(Streamed::new(body, CallBytes::of(&self.gate().streamed)))
     }
 
     /// Counts `body` as it arrives, and gives it up if it stalls: a call that never ends to arrive
     /// would hold its place for good.
     fn prompt<B>(&self, body: B, bytes: &CallBytes) -> PromptBody<Arriving<B>> {
-        PromptBody::new(Arriving::protobuf(body, bytes.clone()), self.bounds.body_patience)
+        PromptBody::new(Arriving::protobuf(body, bytes.clone()), self.shared.body_patience)
     }
 
     /// Counts the operations too, if the call may have many.
@@ -220,7 +184,7 @@ impl<S> Gate<S> {
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
         if name == TXN {
-            Body::new(Weighed::new(body, bytes.clone(), self.bounds.max_message_bytes))
+            Body::new(Weighed::new(body, bytes.clone(), self.shared.max_message_bytes))
         } else {
             Body::new(body)
         }
@@ -230,8 +194,8 @@ impl<S> Gate<S> {
     fn count_head<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
         let bytes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         if bytes > UNCOUNTED_ANSWER_BYTES {
-            let inflight = self.inflight.of(caller_at(request.extensions()));
-            let bytes = inflight.hold_answer(bytes).ok_or_else(too_many)?;
+            let inflight = self.gate().memory_of(caller_at(request.extensions()));
+            let bytes = inflight.hold_answer(bytes).ok_or_else(|| too_many(Bound::Memory))?;
             request.extensions_mut().insert(HeadBytes { _held: bytes });
         }
         Ok(())
@@ -240,7 +204,11 @@ impl<S> Gate<S> {
     /// Refuses a simple call that demands a leader while there is none. Streams outlast an
     /// election, and their services end them.
     fn check_leader(&self, streams: bool, headers: &HeaderMap) -> Result<(), Status> {
-        if !streams && demands_leader(headers) && !(self.has_leader)() { Err(no_leader()) } else { Ok(()) }
+        if !streams && demands_leader(headers) && !(self.shared.has_leader)() {
+            Err(no_leader())
+        } else {
+            Ok(())
+        }
     }
 
     /// Lets a call in that came by `connection`, if that has bounds of its own.
@@ -251,45 +219,30 @@ impl<S> Gate<S> {
         connection: Option<&Connection>,
     ) -> Result<Passage, Status> {
         let name = method.map_or(OTHER, |method| method.path);
-        let calls = self.traffic.calls(name);
+        let calls = self.traffic().calls(name);
         calls.begin();
-        let (mut place, mut lasting) = (None, None);
-        let refusal = if !streams {
-            place = RequestPermit::take(self.traffic.places());
-            if place.is_none() && LIVED_BY.contains(&name) {
-                place = RequestPermit::take_spare(self.traffic.places());
-            }
-            place.is_none().then(too_many)
-        } else if *self.closed.borrow() {
-            Some(stopped())
+        let place = if !streams {
+            self.gate().admit(Api::Etcd, "POST", name).map(Some).map_err(|_| too_many(Bound::Requests))
+        } else if *self.shared.closed.borrow() {
+            Err(stopped())
         } else {
-            let taken = connection.map(Connection::last).transpose();
-            taken.map(|taken| lasting = taken).err()
+            connection.map(|connection| connection.last(&self.gate().refusals)).transpose()
         };
         let begun = Instant::now();
         let mut passage =
-            Passage { calls, name, begun, took: None, place, _lasting: lasting, code: None, visit: None };
-        match refusal {
-            None => Ok(passage),
-            Some(status) => {
-                passage.code = Some(status.code());
-                Err(status)
-            }
-        }
+            Passage { calls, name, begun, took: None, place: None, standing: None, code: None, visit: None };
+        passage.place = place.inspect_err(|status| passage.code = Some(status.code()))?;
+        Ok(passage)
     }
 }
 
-impl<S> Service<Request<Body>> for Gate<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-    S::Future: Send + 'static,
-{
+impl Service<Request<Body>> for Interceptor {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+    type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.calls.poll_ready(context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
@@ -316,22 +269,26 @@ where
             passage.code = Some(status.code());
             return Box::pin(async move { Ok(status.into_http()) });
         }
-        if let Some(place) = &passage.place
-            && MAY_WAIT.contains(&passage.name)
-        {
-            let (place, closed) = (Arc::clone(place), self.closed.subscribe());
-            let (connection, visit) = (connection.clone(), passage.visit.clone());
-            request.extensions_mut().insert(Waiting { place, connection, closed, visit });
+        if let Some(place) = passage.place.take_if(|_| MAY_WAIT.contains(&passage.name)) {
+            let standing =
+                passage.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
+            request.extensions_mut().insert(Waiting {
+                standing: Arc::downgrade(standing),
+                gate: Arc::clone(self.gate()),
+                connection: connection.clone(),
+                closed: self.shared.closed.subscribe(),
+                visit: passage.visit.clone(),
+            });
         }
         let deadline = deadline(request.headers());
-        let ending = streams.then(|| ending(self.closed.subscribe(), deadline));
+        let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let inflight = self.inflight.of(caller_at(request.extensions()));
+        let inflight = self.gate().memory_of(caller_at(request.extensions()));
         let bytes = has_one_request.then(|| CallBytes::of(inflight));
         let remade = (self.is_inner && streams).then(|| inflight.hold());
         let (name, is_inner) = (passage.name, self.is_inner);
         let is_gzip = take_gzip(request.headers_mut());
-        let answer = self.calls.call(request.map(|body| match &bytes {
+        let answer = self.shared.services.call(request.map(|body| match &bytes {
             Some(bytes) => self.arriving(name, body, is_gzip, bytes),
             None if is_gzip => self.streamed(inflated(self.streamed(body), MAX_STREAMED_BYTES)),
             None => self.streamed(body),
@@ -378,7 +335,7 @@ fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>) -> Endi
             }
         };
         tokio::select! {
-            // The sender lives as long as the gate; a gate that is gone has closed too.
+            // The sender lives as long as the interceptor; one that is gone has closed too.
             _ = closed.wait_for(|closed| *closed) => stopped(),
             () = expired => time_is_up(),
         }
@@ -481,12 +438,12 @@ mod tests {
 
     use super::super::traffic::CallCount;
     use super::*;
+    use crate::edge::gate::LIVED_BY;
+    use crate::edge::inflight::InflightBytes;
 
-    fn gate(has_leader: bool) -> Gate<()> {
-        let body_patience = Duration::from_secs(1);
-        let bounds = Bounds { max_inflight: 2, max_message_bytes: 1 << 10, body_patience };
-        let inflight = SharedBytes::new(&InflightBytes::new(1 << 20));
-        Gate::new((), bounds, inflight, Arc::new(move || has_leader))
+    fn interceptor(has_leader: bool) -> Interceptor {
+        let gate = crate::etcd_api::tests::gate(2, &InflightBytes::new(1 << 20));
+        Interceptor::new(Dispatch::default(), gate, 1 << 10, Duration::from_secs(1), move || has_leader)
     }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {
@@ -512,41 +469,48 @@ mod tests {
     #[test]
     fn simple_calls_that_demand_a_leader_are_refused_without_one() {
         let demanding = headers("hasleader", "true");
-        let refusal = gate(false).check_leader(false, &demanding).unwrap_err();
+        let refusal = interceptor(false).check_leader(false, &demanding).unwrap_err();
         assert_eq!((refusal.code(), refusal.message()), (Code::Unavailable, "etcdserver: no leader"));
-        gate(true).check_leader(false, &demanding).unwrap();
-        gate(false).check_leader(true, &demanding).unwrap();
-        gate(false).check_leader(false, &headers("hasleader", "false")).unwrap();
-        gate(false).check_leader(false, &HeaderMap::new()).unwrap();
+        interceptor(true).check_leader(false, &demanding).unwrap();
+        interceptor(false).check_leader(true, &demanding).unwrap();
+        interceptor(false).check_leader(false, &headers("hasleader", "false")).unwrap();
+        interceptor(false).check_leader(false, &HeaderMap::new()).unwrap();
     }
 
     #[test]
     fn calls_that_are_told_apart_by_name_exist() {
-        assert!(LIVED_BY.iter().chain(&MAY_WAIT).chain([&TXN]).all(|path| method(path).is_some()));
+        assert!(MAY_WAIT.iter().chain([&TXN]).all(|path| method(path).is_some()));
+        for (begin, end) in LIVED_BY.iter().filter(|(begin, _)| !begin.starts_with("/v1/")) {
+            let meant = kvorum_etcd_proto::METHODS
+                .iter()
+                .filter(|it| it.path.starts_with(begin) && it.path.ends_with(end));
+            assert_eq!(meant.count(), 1, "{begin}{end}");
+        }
     }
 
     #[test]
     fn places_are_given_back_and_outcomes_counted_once() {
-        let gate = gate(true);
+        let interceptor = interceptor(true);
         let path = "/etcdserverpb.KV/Put";
         let put = method(path);
-        let one = gate.admit(put, false, None).unwrap();
-        let mut two = gate.admit(put, false, None).unwrap();
-        let refusal = gate.admit(put, false, None).unwrap_err();
+        let one = interceptor.admit(put, false, None).unwrap();
+        let mut two = interceptor.admit(put, false, None).unwrap();
+        let refusal = interceptor.admit(put, false, None).unwrap_err();
         assert_eq!(
             (refusal.code(), refusal.message()),
             (Code::ResourceExhausted, "etcdserver: too many requests")
         );
+        assert_eq!(refusal.metadata().get("kvorum-bound").unwrap(), "requests");
         let revoke = "/etcdserverpb.Lease/LeaseRevoke";
-        drop(gate.admit(method(revoke), false, None).expect("others live by it"));
-        gate.admit(None, true, None).unwrap().code = Some(Code::Ok);
-        assert_eq!(gate.traffic().inflight(), 2);
+        drop(interceptor.admit(method(revoke), false, None).expect("others live by it"));
+        interceptor.admit(None, true, None).unwrap().code = Some(Code::Ok);
+        assert_eq!(interceptor.traffic().inflight(), 2);
         two.code = Some(Code::Ok);
         drop((one, two));
-        assert_eq!(gate.traffic().inflight(), 0);
+        assert_eq!(interceptor.traffic().inflight(), 0);
         let count = |method, code| CallCount { method, code, count: 1 };
         assert_eq!(
-            gate.traffic().counts(),
+            interceptor.traffic().counts(),
             [
                 count(path, Code::Ok),
                 count(path, Code::Cancelled),
@@ -559,15 +523,15 @@ mod tests {
 
     #[tokio::test]
     async fn the_refusal_of_a_compressed_request_says_what_is_wrong() {
-        let gate = gate(true);
+        let interceptor = interceptor(true);
         // Longer than it may be, and no gzip.
         for (sent, code, message) in [
             (&b"\x01\0\0\x04\x01"[..], Code::ResourceExhausted, "received message larger than max"),
             (b"\x01\0\0\0\x04\0\0\0\0", Code::Internal, "failed to decompress"),
         ] {
             for name in ["/etcdserverpb.KV/Put", TXN] {
-                let bytes = CallBytes::of(gate.inflight.whole());
-                let arriving = gate.arriving(name, Body::new(Full::from(sent)), true, &bytes);
+                let bytes = CallBytes::of(interceptor.gate().memory());
+                let arriving = interceptor.arriving(name, Body::new(Full::from(sent)), true, &bytes);
                 let refusal = arriving.collect().await.unwrap_err();
                 assert!(refusal.code() == code && refusal.message().contains(message), "{refusal:?}");
             }

@@ -19,6 +19,7 @@ use tonic::Status;
 use super::arriving::CallBytes;
 use super::connection::Connection;
 use super::refusals::too_many;
+use crate::edge::bound::Bound;
 use crate::edge::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
 
 /// Bytes that leave at a time, so that the others are still counted.
@@ -35,7 +36,7 @@ const READS: [&str; 3] =
 /// carried out for refused.
 pub(super) fn unanswered(method: &str) -> Status {
     if READS.contains(&method) {
-        too_many()
+        too_many(Bound::Memory)
     } else {
         Status::data_loss(
             "the call was carried out, but its answer is not available: too much is in flight to hold it",
@@ -233,7 +234,7 @@ where
         {
             let long = self.pass(data);
             if long > 0 && !self.held.grow(long) {
-                return Poll::Ready(Some(Err(too_many())));
+                return Poll::Ready(Some(Err(too_many(Bound::Memory))));
             }
         }
         Poll::Ready(frame)

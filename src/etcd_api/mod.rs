@@ -1,8 +1,8 @@
 //! The etcd front: tonic in, gRPC or JSON out.
 //!
 //! [`EtcdApi`] is what answers, wherever a call came from: the listener of this module
-//! ([`GrpcServer`]) or the HTTP front, which hands JSON in. Every call passes the same `gate`, so
-//! that all are counted and limited alike.
+//! ([`GrpcServer`]) or the HTTP front, which hands JSON in. Every call passes the same
+//! `interceptor`, so that all are counted and limited alike.
 //!
 //! Three things hold whatever a client sends:
 //!
@@ -13,8 +13,8 @@
 //! 3. Stopping waits for simple calls and ends streams with a status that clients go elsewhere
 //!    for. The rest is cut at the deadline.
 //!
-//! A call runs `server` → `gate` (counted by `traffic`, limited by `places`, its bytes by `arriving` and
-//! `leaving`) → `dispatch` → `services`. `authority` and `inflate.rs` of `crates/etcd-proto` make usual
+//! A call runs `server` → `interceptor` (let in by `edge/gate.rs`, counted by `traffic`, its bytes by `arriving`
+//! and `leaving`) → `dispatch` → `services`. `authority` and `inflate.rs` of `crates/etcd-proto` make usual
 //! requests of unusual ones before anybody else sees them. The interface, its JSON form, the routes and the
 //! table of methods are generated from the definitions in that crate.
 
@@ -62,12 +62,13 @@ pub use dispatch::Dispatch;
 pub use door::Door;
 pub use health::Condition;
 use health::{Health, Probe};
-use interceptor::{Bounds, Gate, caller_at};
+use interceptor::{Interceptor, caller_at};
 use leaving::Leaving;
 pub use server::{GrpcServer, ServerOptions};
 pub use traffic::{CallCount, Traffic};
 
-use crate::edge::inflight::{InflightBytes, SharedBytes};
+use crate::edge::gate::Gate;
+pub use crate::edge::gate::MAX_STREAMED_BYTES;
 use crate::edge::origins::{Origin, Origins};
 
 /// The version of etcd whose interface is served, as `/version` and `Status` tell it.
@@ -76,10 +77,6 @@ pub const ETCD_LEVEL: &str = crate::etcd_options::LEVEL;
 /// The bytes that a message may have beyond the request that it carries: field heads, headers, keys
 /// of the operations.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-
-/// The largest message of a stream of requests: to watch or to keep a lease alive. There is room
-/// for two of the longest keys.
-pub const MAX_STREAMED_BYTES: usize = 256 << 10;
 
 /// The largest message that a service has to decode, so that a request somewhat above
 /// `max_request_bytes` is refused in etcd's words rather than by the decoder.
@@ -90,14 +87,12 @@ pub fn max_message_bytes(max_request_bytes: usize) -> usize {
 }
 
 /// The costs that calls may cause, and the web pages that may call.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct EtcdOptions {
     /// The largest request.
     pub max_request_bytes: usize,
-    /// The most simple calls in flight; streams do not count.
-    pub max_inflight_requests: usize,
-    /// Counts the bytes that simple calls in flight hold: requests, and large answers.
-    pub inflight_bytes: Arc<InflightBytes>,
+    /// The bounds of the node.
+    pub gate: Arc<Gate>,
     /// How long each 64 KiB of a simple call's body may take to arrive.
     pub body_patience: Duration,
     /// The web pages that may call.
@@ -115,12 +110,11 @@ pub type JsonCalls = Arc<
 /// An answer on its way.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-/// Everything that is served to clients of etcd. Cheap to clone; clones share the gate.
+/// Everything that is served to clients of etcd. Cheap to clone; clones share the interceptor.
 #[derive(Clone)]
 pub struct EtcdApi {
-    calls: Gate<Dispatch>,
-    gateway: Gateway<Gate<Dispatch>>,
-    inflight: SharedBytes,
+    calls: Interceptor,
+    gateway: Gateway<Interceptor>,
     condition: Arc<dyn Condition>,
     origins: Arc<Origins>,
 }
@@ -133,24 +127,18 @@ impl EtcdApi {
             .with(Health::server(Arc::clone(&condition)))
             .with(v1.build_v1().expect("the descriptors were compiled with this crate"))
             .with(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"));
-        let bounds = Bounds {
-            max_inflight: options.max_inflight_requests,
-            max_message_bytes: max_message_bytes(options.max_request_bytes),
-            body_patience: options.body_patience,
-        };
         let node = Arc::clone(&condition);
-        let has_leader = Arc::new(move || node.has_leader());
-        let inflight = SharedBytes::new(&options.inflight_bytes);
-        let calls = Gate::new(services, bounds, inflight.clone(), has_leader);
-        let calls = calls.told_to(condition.visits());
+        let limit = max_message_bytes(options.max_request_bytes);
+        let calls =
+            Interceptor::new(services, options.gate, limit, options.body_patience, move || node.has_leader());
         let limits = GatewayLimits {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 takes four bytes for three, and names and quotes take some.
-            max_document_bytes: max_message_bytes(options.max_request_bytes).saturating_mul(2),
+            max_document_bytes: limit.saturating_mul(2),
             body_patience: options.body_patience,
         };
         let gateway = Gateway::new(calls.inner(), limits);
-        Self { calls, gateway, inflight, condition, origins: options.origins }
+        Self { calls, gateway, condition, origins: options.origins }
     }
 
     /// Answers one request: a gRPC call, a call in JSON, or a question for health or version.
@@ -228,12 +216,12 @@ impl EtcdApi {
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
-        let bytes = CallBytes::of(self.inflight.of(caller_at(request.extensions())));
+        let bytes = CallBytes::of(self.calls.gate().memory_of(caller_at(request.extensions())));
         let connection = request.extensions().get::<Connection>().cloned();
         let method = method_at(request.uri().path());
         let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
         if counted.is_none() {
-            let unfinished = self.calls.stream_bytes();
+            let unfinished = CallBytes::of(&self.calls.gate().streamed);
             request.extensions_mut().insert(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
         }
         let name = method.map_or("", |method| method.path);

@@ -1,10 +1,19 @@
-//! Refusals that the gate and the services have in common, in etcd's words.
+//! Refusals that the interceptor and the services have in common, in etcd's words.
 
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
-/// So much is in flight that the call does not fit.
-pub(super) fn too_many() -> Status {
-    Status::resource_exhausted("etcdserver: too many requests")
+use crate::edge::bound::Bound;
+
+/// So much is in flight that the call does not fit into `bound`.
+pub(super) fn too_many(bound: Bound) -> Status {
+    refused_by(bound, Status::resource_exhausted("etcdserver: too many requests"))
+}
+
+/// Names `bound` in the metadata of `status`, because clients compare its text.
+pub(super) fn refused_by(bound: Bound, mut status: Status) -> Status {
+    status.metadata_mut().insert("kvorum-bound", MetadataValue::from_static(bound.name()));
+    status
 }
 
 /// No leader is confirmed, as far as this node knows.

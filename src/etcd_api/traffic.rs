@@ -1,4 +1,4 @@
-//! Counts the calls that pass the gate, by method and outcome, and the bytes of the port.
+//! Counts the calls that pass the interceptor, by method and outcome, and the bytes of the port.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use std::time::Duration;
 use kvorum_etcd_proto::{METHODS, method};
 use tonic::Code;
 
-use super::waiting::Places;
+use crate::edge::gate::{Api, Gate};
+use crate::edge::pool::Pool;
 use crate::metrics::{Figures, Histogram, Labels};
 
 /// gRPC's codes are 0 to 16.
@@ -48,7 +49,8 @@ pub struct Traffic {
     /// Bytes that the port's connections carried, heads and all.
     pub(super) received: AtomicU64,
     pub(super) sent: AtomicU64,
-    places: Arc<Places>,
+    requests: Arc<Pool>,
+    waiting: Arc<Pool>,
 }
 
 /// A method, an outcome, and how often the one had the other.
@@ -63,30 +65,21 @@ pub struct CallCount {
 }
 
 impl Traffic {
-    /// No calls yet; those in flight take `places`.
-    pub(super) fn new(places: Arc<Places>) -> Self {
+    /// No calls yet; those in flight have places of `gate`.
+    pub(super) fn new(gate: &Gate) -> Self {
         let names = METHODS.iter().map(|method| method.path).chain([OTHER]);
         Self {
             methods: names.map(|name| (name, Arc::default())).collect(),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
-            places,
+            requests: Arc::clone(gate.requests(Api::Etcd)),
+            waiting: Arc::clone(&gate.waiting),
         }
-    }
-
-    /// The places of simple calls.
-    pub(super) fn places(&self) -> &Arc<Places> {
-        &self.places
     }
 
     /// Simple calls in flight that do not wait.
     pub fn inflight(&self) -> usize {
-        self.places.inflight()
-    }
-
-    /// Calls that wait for what others do.
-    pub fn waiting(&self) -> usize {
-        self.places.waiting()
+        self.requests.taken()
     }
 
     /// Every outcome that there has been, in the order of methods and codes.
@@ -108,7 +101,7 @@ impl Traffic {
         let inflight = "Simple calls of etcd's API that are being answered";
         out.gauge("etcd_calls_in_flight", inflight, self.inflight());
         let waiting = "Calls for locks and leadership that wait for others";
-        out.gauge("etcd_calls_waiting", waiting, self.waiting());
+        out.gauge("etcd_calls_waiting", waiting, self.waiting.taken());
         let counts = self.counts().into_iter().map(|of| {
             let labels = vec![("method", of.method.to_owned()), ("code", name_of(of.code).to_owned())];
             (labels, of.count)
@@ -208,11 +201,12 @@ pub(super) fn name_of(code: Code) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::inflight::InflightBytes;
     use crate::metrics::Form;
 
     #[test]
     fn calls_are_told_by_method_and_outcome_and_to_etcds_dashboards_before_the_first() {
-        let traffic = Traffic::new(Places::new(1));
+        let traffic = Traffic::new(&crate::etcd_api::tests::gate(1, &InflightBytes::new(1)));
         let put = "/etcdserverpb.KV/Put";
         for (name, code) in
             [(put, Code::Ok), (put, Code::Cancelled), (put, Code::ResourceExhausted), (OTHER, Code::Ok)]

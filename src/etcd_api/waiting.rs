@@ -1,10 +1,9 @@
-//! The places of simple calls: as many are carried out at a time, and as many wait besides.
+//! Simple calls that may wait for hours for what others do: for a lock, or for leadership.
 //!
-//! A few simple calls may wait for hours for what others do. Such a call is told how to say so
-//! ([`Waiting`]); from then on it takes no place from those that are only being carried out.
+//! Such a call is told how to say so ([`Waiting`]). From then on it takes no place from those that are only
+//! being carried out; as many may wait besides.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -12,102 +11,30 @@ use tonic::Status;
 
 use super::connection::Connection;
 use super::refusals::{stopped, too_many};
-use crate::edge::inflight::{SPARE_REQUESTS, take};
+use crate::edge::bound::Bound;
+use crate::edge::gate::Gate;
 use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 
-/// The places, and how many are taken.
+/// The place of a call that may wait.
 #[derive(Debug)]
-pub(super) struct Places {
-    inflight: AtomicUsize,
-    waiting: AtomicUsize,
-    /// The most of either kind.
-    max: usize,
-}
-
-impl Places {
-    pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { inflight: AtomicUsize::new(0), waiting: AtomicUsize::new(0), max })
-    }
-
-    /// Simple calls in flight that do not wait.
-    pub(super) fn inflight(&self) -> usize {
-        self.inflight.load(Ordering::Relaxed)
-    }
-
-    /// Calls that wait for what others do.
-    pub(super) fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
-    }
-}
-
-/// The kind of place that a simple call has.
-#[derive(Debug)]
-enum Standing {
-    InFlight,
+pub(super) enum Standing {
+    InFlight {
+        _place: Permit,
+    },
     /// The call also has a place among those of its connection, if that has a bound.
     Waiting {
+        _place: Permit,
         _lasting: Option<Permit>,
     },
-    /// The call has ended.
-    Nowhere,
 }
 
-/// A simple call's place, until [`Self::leave`].
-#[derive(Debug)]
-pub(super) struct RequestPermit {
-    of: Arc<Places>,
-    standing: Mutex<Standing>,
-}
-
-impl RequestPermit {
-    /// Takes a place in flight, if there is one.
-    pub(super) fn take(places: &Arc<Places>) -> Option<Arc<Self>> {
-        Self::take_of(places, places.max)
-    }
-
-    /// The same for a call that others live by, for which some places are left over.
-    pub(super) fn take_spare(places: &Arc<Places>) -> Option<Arc<Self>> {
-        Self::take_of(places, places.max.saturating_add(SPARE_REQUESTS))
-    }
-
-    fn take_of(places: &Arc<Places>, max: usize) -> Option<Arc<Self>> {
-        let place = || Self { of: Arc::clone(places), standing: Mutex::new(Standing::InFlight) };
-        take(&places.inflight, 1, max).then(|| Arc::new(place()))
-    }
-
-    /// Waits instead of being in flight.
-    ///
-    /// # Errors
-    /// When there is no room for that.
-    fn wait(&self, connection: Option<&Connection>) -> Result<(), Status> {
-        let mut standing = self.standing.lock();
-        if matches!(*standing, Standing::InFlight) {
-            let lasting = connection.map(Connection::last).transpose()?;
-            if !take(&self.of.waiting, 1, self.of.max) {
-                return Err(too_many());
-            }
-            self.of.inflight.fetch_sub(1, Ordering::Relaxed);
-            *standing = Standing::Waiting { _lasting: lasting };
-        }
-        Ok(())
-    }
-
-    /// Gives the place back, for the call has ended.
-    pub(super) fn leave(&self) {
-        let taken = match std::mem::replace(&mut *self.standing.lock(), Standing::Nowhere) {
-            Standing::InFlight => &self.of.inflight,
-            Standing::Waiting { .. } => &self.of.waiting,
-            Standing::Nowhere => return,
-        };
-        taken.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The means by which a call that may wait says that it does; an extension of its request.
-#[derive(Debug, Clone)]
+/// The means by which a call that may wait says that it does.
+#[derive(Clone)]
 pub(super) struct Waiting {
-    pub(super) place: Arc<RequestPermit>,
+    /// Gone once the call has ended.
+    pub(super) standing: Weak<Mutex<Standing>>,
+    pub(super) gate: Arc<Gate>,
     pub(super) connection: Option<Connection>,
     /// Turns true when the node stops.
     pub(super) closed: watch::Receiver<bool>,
@@ -124,7 +51,17 @@ impl Waiting {
         if *self.closed.borrow() {
             return Err(stopped());
         }
-        self.place.wait(self.connection.as_ref())?;
+        if let Some(standing) = self.standing.upgrade()
+            && let standing @ Standing::InFlight { .. } = &mut *standing.lock()
+        {
+            let Gate { waiting, refusals, .. } = &*self.gate;
+            let lasting = self.connection.as_ref().map(|connection| connection.last(refusals)).transpose()?;
+            let Some(place) = waiting.take() else {
+                refusals.count(Bound::Waiting, None);
+                return Err(too_many(Bound::Waiting));
+            };
+            *standing = Standing::Waiting { _place: place, _lasting: lasting };
+        }
         if let Some(visit) = &self.visit {
             visit.wait();
         }
@@ -133,48 +70,49 @@ impl Waiting {
 
     /// Waits until the node stops, which calls that wait must not hold up.
     pub(super) async fn closed(mut self) {
-        // The sender lives as long as the gate; a gate that is gone has closed too.
+        // The sender lives as long as the interceptor; one that is gone has closed too.
         let _ = self.closed.wait_for(|closed| *closed).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
+    use crate::edge::gate::Api;
+    use crate::edge::inflight::InflightBytes;
 
     #[test]
     fn who_waits_takes_no_place_in_flight_and_there_is_a_bound_for_both() {
-        let (places, closed) = (Places::new(2), watch::Sender::new(false));
-        let connection = Connection::default();
+        let (gate, closed) =
+            (crate::etcd_api::tests::gate(2, &InflightBytes::new(1)), watch::Sender::new(false));
         let call = || {
-            let place = RequestPermit::take(&places)?;
-            Some(Waiting {
-                place,
-                connection: Some(connection.clone()),
+            let place = gate.admit(Api::Etcd, "POST", "/v3lockpb.Lock/Lock").ok()?;
+            let standing = Arc::new(Mutex::new(Standing::InFlight { _place: place }));
+            let waiting = Waiting {
+                standing: Arc::downgrade(&standing),
+                gate: Arc::clone(&gate),
+                connection: Some(Connection::default()),
                 closed: closed.subscribe(),
                 visit: None,
-            })
+            };
+            Some((standing, waiting))
         };
-        let standing = || (places.inflight(), places.waiting());
+        let taken = || (gate.requests(Api::Etcd).taken(), gate.waiting.taken());
         let waiters = [call().unwrap(), call().unwrap()];
         assert!(call().is_none());
-        for waiter in &waiters {
+        for (_, waiter) in &waiters {
             waiter.begin().unwrap();
             waiter.begin().unwrap();
         }
-        assert_eq!(standing(), (0, 2));
-        let third = call().unwrap();
-        assert_eq!(third.begin().unwrap_err().code(), Code::ResourceExhausted);
-        assert_eq!(standing(), (1, 2));
-        for ended in waiters.iter().chain([&third]) {
-            ended.place.leave();
-        }
-        assert_eq!(standing(), (0, 0));
+        assert_eq!(taken(), (0, 2));
+        let (standing, third) = call().unwrap();
+        assert_eq!(third.begin().unwrap_err().metadata().get("kvorum-bound").unwrap(), "waiting");
+        assert_eq!(taken(), (1, 2));
+        drop((waiters, standing));
+        assert_eq!(taken(), (0, 0));
         // The call may end before it says that it waits.
         third.begin().unwrap();
-        assert_eq!(standing(), (0, 0));
+        assert_eq!(taken(), (0, 0));
         closed.send_replace(true);
         assert_eq!(third.begin().unwrap_err().message(), "etcdserver: server stopped");
     }

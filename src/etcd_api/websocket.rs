@@ -1,7 +1,7 @@
 //! Streams in JSON over WebSocket, for clients that can't read an answer while they send.
 //!
 //! Each message of the client is a request, and each response a message of the server, as it
-//! would be a line over plain HTTP. The call itself is the same, and passes the same gate.
+//! would be a line over plain HTTP. The call itself is the same, and passes the same interceptor.
 
 use std::future::Future;
 use std::io;

@@ -15,6 +15,7 @@ use self::lessor::Leader;
 use self::renewals::{Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
+use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
 use crate::metrics::Counter;
@@ -36,9 +37,9 @@ pub(crate) struct Leases {
 
 impl Leases {
     /// Begins to let lease time pass, in tasks that end with Raft and keep nothing open while they wait.
-    pub(crate) fn start(consensus: &Arc<Consensus>) -> Arc<Self> {
+    pub(crate) fn start(consensus: &Arc<Consensus>, refusals: Refusals) -> Arc<Self> {
         let node = &consensus.node;
-        let (renewals, queue) = Renewals::new(node.id());
+        let (renewals, queue) = Renewals::new(refusals);
         let leases = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),

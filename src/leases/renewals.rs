@@ -11,7 +11,8 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::NodeId;
+use crate::edge::bound::Bound;
+use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::tasks::Handle;
 
@@ -72,7 +73,7 @@ struct Job {
 /// The way of keep-alives into the log.
 #[derive(Debug, Clone)]
 pub(crate) struct Renewals {
-    node: NodeId,
+    refusals: Refusals,
     jobs: mpsc::Sender<Job>,
 }
 
@@ -82,10 +83,10 @@ pub(super) struct RenewalQueue {
 }
 
 impl Renewals {
-    /// Both ends of a queue on node `node`.
-    pub(super) fn new(node: NodeId) -> (Self, RenewalQueue) {
+    /// Both ends of a queue.
+    pub(super) fn new(refusals: Refusals) -> (Self, RenewalQueue) {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        (Self { node, jobs: sender }, RenewalQueue { jobs: receiver })
+        (Self { refusals, jobs: sender }, RenewalQueue { jobs: receiver })
     }
 
     /// Renews the leases `ids` together with others; answers for each in its order.
@@ -113,14 +114,14 @@ impl Renewals {
     pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
         let (answer, renewed) = oneshot::channel();
         self.jobs.try_send(Job { id, answer }).map_err(|error| match error {
-            TrySendError::Full(_) => Error::Overloaded { node: self.node },
+            TrySendError::Full(_) => self.refusals.by(Bound::Renewals),
             TrySendError::Closed(_) => self.stopping(),
         })?;
         renewed.await.unwrap_or_else(|_| Err(self.stopping()))
     }
 
     fn stopping(&self) -> Error {
-        Error::Unknown { reason: format!("node {} is stopping", self.node) }
+        Error::Unknown { reason: format!("node {} is stopping", self.refusals.node) }
     }
 }
 
@@ -183,7 +184,7 @@ mod tests {
         }
 
         fn start(&self, pace: Duration) -> Renewals {
-            let (renewals, queue) = Renewals::new(1);
+            let (renewals, queue) = Renewals::new(Refusals::new(1));
             tokio::spawn(serve(queue.jobs, self.clone(), Pace { quick: pace, crowded: pace }));
             renewals
         }
@@ -284,7 +285,7 @@ mod tests {
     fn a_crowd_is_gathered_for_longer() {
         run(async {
             let fake = Fake::new(99);
-            let (renewals, queue) = Renewals::new(1);
+            let (renewals, queue) = Renewals::new(Refusals::new(1));
             tokio::spawn(serve(queue.jobs, fake.clone(), Pace { quick: Duration::ZERO, crowded: LONG_PACE }));
             many(renewals.clone(), 0..CROWD as i64).await;
             let began = Instant::now();
@@ -310,8 +311,10 @@ mod tests {
             fake.gate.add_permits(99);
             let began = Instant::now();
             let answers = flood.await.unwrap();
-            let refused =
-                answers.iter().filter(|answer| matches!(answer, Err(Error::Overloaded { node: 1 }))).count();
+            let refused = answers
+                .iter()
+                .filter(|answer| matches!(answer, Err(Error::Overloaded { bound: Bound::Renewals, .. })))
+                .count();
             let renewed = answers.iter().filter(|answer| answer.is_ok()).count();
             assert_eq!(renewed + refused, 40_000);
             assert!((QUEUE..=QUEUE + MAX_BATCH).contains(&renewed), "{renewed} were renewed");

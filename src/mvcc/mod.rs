@@ -244,7 +244,7 @@ impl ReadError {
             Self::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Self::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
             // Only for want of a place; who has no time left is not there to be told.
-            Self::Stopped => Error::Overloaded { node },
+            Self::Stopped => Error::overloaded(node, crate::edge::bound::Bound::Places),
             Self::Storage(error) if error.is_damage() => Error::Damaged { node, reason: error.to_string() },
             Self::Storage(error) => Error::Internal { node, reason: error.to_string() },
         }

@@ -12,12 +12,12 @@ use futures_util::stream;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::admission::Permit;
-use super::call::Call;
+use super::call::{Call, RequestPermit};
 use super::error::{ErrorAnswer, Failure};
 use super::paced;
 use super::query::CONSISTENCY;
 use crate::command::Command;
+use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::mvcc::{Page, RangeQuery};
 use crate::service::{Caller, Consistency};
@@ -159,7 +159,7 @@ struct Rest {
     caller: Caller,
     at: i64,
     next: Option<Bytes>,
-    permit: Permit,
+    permit: RequestPermit,
     /// Bytes that the text under way has beyond [`COUNTED_BYTES`].
     excess: usize,
 }
@@ -168,10 +168,10 @@ impl Rest {
     /// Counts `text` instead of the one before it, which the client has taken. Text may take six times
     /// the bytes that it was.
     fn count(&mut self, text: &Bytes) -> Result<(), Failure> {
-        self.permit.shrink(std::mem::take(&mut self.excess));
+        self.permit.held.shrink(std::mem::take(&mut self.excess));
         let excess = text.len().saturating_sub(COUNTED_BYTES);
-        if excess > 0 && !self.permit.grow(excess) {
-            return Err(Error::Overloaded { node: self.caller.node_id() }.into());
+        if excess > 0 && !self.permit.held.grow(excess) {
+            return Err(Error::overloaded(self.caller.node_id(), Bound::Memory).into());
         }
         self.excess = excess;
         Ok(())

@@ -12,8 +12,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::stream;
 
-use super::admission::Permit;
-use super::call::Call;
+use super::call::{Call, RequestPermit};
 use super::connection::Connection;
 use super::error::{ErrorAnswer, Failure, REVISION};
 use super::paced;
@@ -85,7 +84,7 @@ pub(super) async fn archive_status(call: Call) -> Result<HttpResponse, Failure> 
 struct Rest {
     backup: Backup,
     /// Counts it until it has been sent.
-    _permit: Permit,
+    _permit: RequestPermit,
     _end: EndWithNode,
 }
 

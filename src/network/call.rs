@@ -13,13 +13,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use actix_web::dev::Payload;
-use actix_web::http::{Method, header};
+use actix_web::http::header;
 use actix_web::{FromRequest, HttpMessage as _, HttpRequest};
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
-use super::admission::{Admission, Permit};
 use super::connection::Connection;
 use super::error::Failure;
 use super::offload::offload;
@@ -28,7 +27,11 @@ use super::query::{self, Query};
 use super::traffic;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
+use crate::edge::bound::Bound;
+use crate::edge::gate::Api;
+use crate::edge::inflight::Held;
 use crate::edge::origins::ReadsOnly;
+use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::service::{Caller, Contact, Credentials, Service};
@@ -39,44 +42,29 @@ const BODY_PROGRESS_BYTES: usize = 64 << 10;
 /// How long it may take to find out who asks for figures, of which strangers get some too.
 const LOOK_PATIENCE: Duration = Duration::from_secs(2);
 
-/// The paths, or their beginnings, of requests that others live by, beside those that remove something or
-/// keep a lease alive.
-const LIVED_BY: [&str; 4] = ["/v1/alarms", "/v1/compact", "/v1/leader/", "/v1/members"];
-
 /// The header by which a client says how many milliseconds it waits.
 const TIMEOUT: &str = "x-kvorum-timeout-ms";
 
 /// The header by which a client says which cluster it means.
 const CLUSTER: &str = "x-kvorum-cluster";
 
-/// The things that all calls of one worker share.
+/// The service and the options of a worker, which all its calls share.
 pub(super) struct Shared {
-    /// The layer below. It is out of a handler's reach, which has its caller to ask.
-    service: Arc<Service>,
-    /// Counts the requests in flight, over all workers.
-    admission: Arc<Admission>,
-    /// The largest body of a call that carries JSON.
-    max_request_bytes: usize,
+    /// The layer below. Handlers leave it alone: they have their caller to ask.
+    pub(super) service: Arc<Service>,
     /// How long a body may take for each [`BODY_PROGRESS_BYTES`].
-    body_patience: Duration,
+    pub(super) body_patience: Duration,
     /// How long a client may take for one slice of a large answer.
     pub(super) stall: Duration,
-    /// The things that pages of nodes may do.
-    console: ConsoleMode,
+    /// The rights of pages that nodes serve.
+    pub(super) console: ConsoleMode,
 }
 
-impl Shared {
-    /// The things that the calls of a worker are to share, by the fields' names.
-    pub(super) fn new(
-        service: Arc<Service>,
-        admission: Arc<Admission>,
-        max_request_bytes: usize,
-        body_patience: Duration,
-        stall: Duration,
-        console: ConsoleMode,
-    ) -> Self {
-        Self { service, admission, max_request_bytes, body_patience, stall, console }
-    }
+/// A request's place and the bytes that it holds, given back when dropped.
+#[derive(Debug)]
+pub(super) struct RequestPermit {
+    _place: Permit,
+    pub(super) held: Held,
 }
 
 /// The largest body that a call takes, with the names for its error.
@@ -119,7 +107,7 @@ impl FromRequest for Call {
         }
         credentials.from = request.peer_addr().map(|addr| addr.ip());
         credentials.reads_only = request.extensions().contains::<ReadsOnly>();
-        let visit = shared.service.visits().map(|visits| {
+        let visit = shared.service.gate.visits.as_ref().map(|visits| {
             let visit = traffic::visit(visits, request);
             request.extensions_mut().insert(Arc::clone(&visit));
             visit
@@ -207,20 +195,26 @@ impl Call {
 
     /// Takes a place among the requests in flight, for somebody who may have one: a stranger's body
     /// is not even read.
-    pub(super) async fn admit(&self) -> Result<Permit, Failure> {
+    pub(super) async fn admit(&self) -> Result<RequestPermit, Failure> {
         self.caller.refuse_strangers().await?;
-        let permit = self.shared.admission.admit(self.caller.holder(), || is_lived_by(&self.request));
-        permit.ok_or_else(|| self.overloaded())
+        let gate = &self.shared.service.gate;
+        let place = gate.admit(Api::Http, self.request.method().as_str(), self.request.path())?;
+        Ok(RequestPermit { _place: place, held: gate.memory_of(self.caller.holder()).hold() })
     }
 
     /// Counts `bytes` as held by the request of `permit`.
-    pub(super) fn hold(&self, permit: &mut Permit, bytes: usize) -> Result<(), Failure> {
-        if permit.grow(bytes) { Ok(()) } else { Err(self.overloaded()) }
+    pub(super) fn hold(&self, permit: &mut RequestPermit, bytes: usize) -> Result<(), Failure> {
+        if permit.held.grow(bytes) { Ok(()) } else { Err(self.overloaded()) }
     }
 
-    /// That too much is in flight.
+    /// The refusal of a call whose bytes have found no room.
     pub(super) fn overloaded(&self) -> Failure {
-        Error::Overloaded { node: self.caller.node_id() }.into()
+        Error::overloaded(self.caller.node_id(), Bound::Memory).into()
+    }
+
+    /// Refuses the call, which does not fit into `bound`.
+    pub(super) fn refuse(&self, bound: Bound) -> Error {
+        self.shared.service.gate.refusals.by(bound)
     }
 
     /// The query's parameters, of which the route takes `allowed`.
@@ -285,7 +279,7 @@ impl Call {
     /// The content type is not looked at: the calls are to work with a bare `curl -d`.
     pub(super) async fn json<T: DeserializeOwned + Send + 'static>(
         &mut self,
-        permit: &mut Permit,
+        permit: &mut RequestPermit,
         expected: &'static str,
     ) -> Result<T, Failure> {
         let body = self.json_body(permit).await?;
@@ -296,7 +290,7 @@ impl Call {
     /// `object_bytes` once it is read: many times the two bytes of its braces.
     pub(super) async fn json_of_objects<T: DeserializeOwned + Send + 'static>(
         &mut self,
-        permit: &mut Permit,
+        permit: &mut RequestPermit,
         expected: &'static str,
         object_bytes: usize,
     ) -> Result<T, Failure> {
@@ -305,10 +299,10 @@ impl Call {
         offload(body.len(), move || read_json(&body, expected)).await
     }
 
-    async fn json_body(&mut self, permit: &mut Permit) -> Result<Bytes, Failure> {
+    async fn json_body(&mut self, permit: &mut RequestPermit) -> Result<Bytes, Failure> {
         let limit = BodyLimit {
             what: "request body",
-            bytes: self.shared.max_request_bytes,
+            bytes: self.caller.limits().max_request_bytes,
             option: "max_request_bytes",
         };
         self.body(permit, limit).await
@@ -319,7 +313,11 @@ impl Call {
     /// # Errors
     /// `TooLarge` as soon as it is known, without keeping more than the limit;
     /// `Overloaded` before anything is read, if the length was announced.
-    pub(super) async fn body(&mut self, permit: &mut Permit, limit: BodyLimit) -> Result<Bytes, Failure> {
+    pub(super) async fn body(
+        &mut self,
+        permit: &mut RequestPermit,
+        limit: BodyLimit,
+    ) -> Result<Bytes, Failure> {
         let too_large = |size| {
             Failure::from(Error::TooLarge {
                 what: limit.what,
@@ -373,14 +371,6 @@ impl Call {
             }
         }
     }
-}
-
-/// Tells whether others live by a request: it removes something, keeps a lease alive or mends the cluster.
-fn is_lived_by(request: &HttpRequest) -> bool {
-    let path = request.path();
-    request.method() == Method::DELETE
-        || LIVED_BY.iter().any(|begin| path.starts_with(begin))
-        || path.starts_with("/v1/leases/") && path.ends_with("/keep-alive")
 }
 
 /// Refuses a call that is meant for another cluster: the client knows addresses of both.

@@ -216,9 +216,7 @@ fn service_status(error: &Error) -> StatusCode {
         | Error::AnswerLost { .. } => StatusCode::CONFLICT,
         Error::Compacted { .. } => StatusCode::GONE,
         Error::NotLeader { .. } | Error::Unavailable { .. } => StatusCode::SERVICE_UNAVAILABLE,
-        Error::Overloaded { .. } | Error::UserOverloaded { .. } | Error::Throttled { .. } => {
-            StatusCode::TOO_MANY_REQUESTS
-        }
+        Error::Overloaded { .. } => StatusCode::TOO_MANY_REQUESTS,
         Error::ReadTimeout(_) | Error::Unknown { .. } | Error::StillRunning(_) | Error::CatchUp { .. } => {
             StatusCode::GATEWAY_TIMEOUT
         }
@@ -258,13 +256,11 @@ fn access_status(refusal: AccessRefusal) -> StatusCode {
 
 /// The header that belongs to an error of the layer below, if one does.
 fn service_header(error: &Error) -> Option<(HeaderName, HeaderValue)> {
-    if let Error::Unavailable { retry_after, .. } | Error::Throttled { retry_after, .. } = error {
+    if let Error::Unavailable { retry_after, .. } | Error::Overloaded { retry_after, .. } = error {
         return Some((header::RETRY_AFTER, HeaderValue::from(whole_seconds(*retry_after))));
     }
     match service_status(error) {
-        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
-            Some((header::RETRY_AFTER, HeaderValue::from_static("1")))
-        }
+        StatusCode::SERVICE_UNAVAILABLE => Some((header::RETRY_AFTER, HeaderValue::from_static("1"))),
         // A browser asks its user for a name and a password then; the cluster's secret is none.
         StatusCode::UNAUTHORIZED => {
             let scheme = if matches!(error, Error::Access(_)) { "Basic realm=\"kvorum\"" } else { "Bearer" };
@@ -311,6 +307,7 @@ fn service_details(error: &Error) -> Value {
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
+        Error::Overloaded { bound, .. } => json!({ "bound": bound.name() }),
         Error::AnswerTooLarge { limit } => json!({ "limit": limit }),
         Error::AnswerLost { revision, reason: _ } => json!({ "revision": revision }),
         Error::NoSpace { member } | Error::Corrupt { member } => json!({ "member": member }),
@@ -327,9 +324,6 @@ fn service_details(error: &Error) -> Value {
         | Error::IdempotencyMismatch
         | Error::Conflict { .. }
         | Error::Unavailable { .. }
-        | Error::Overloaded { .. }
-        | Error::UserOverloaded { .. }
-        | Error::Throttled { .. }
         | Error::ReadTimeout(_)
         | Error::Unknown { .. }
         | Error::StillRunning(_)
@@ -367,6 +361,7 @@ struct ErrorBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::bound::Bound;
 
     #[test]
     fn long_messages_are_cut_between_characters() {
@@ -452,14 +447,8 @@ mod tests {
                 json!({"leader_id": null, "leader_addr": null}),
             ),
             (Error::Unavailable { reason: text(), retry_after: wait }, 503, "unavailable", nothing()),
-            (Error::Overloaded { node: 1 }, 429, "overloaded", nothing()),
-            (Error::UserOverloaded { user: "bob".to_owned() }, 429, "user_overloaded", nothing()),
-            (
-                Error::Throttled { code: "overloaded", reason: text(), retry_after: wait },
-                429,
-                "overloaded",
-                nothing(),
-            ),
+            (Error::overloaded(1, Bound::Memory), 429, "overloaded", json!({"bound": "memory"})),
+            (Error::overloaded(1, Bound::User), 429, "user_overloaded", json!({"bound": "user"})),
             (Error::ReadTimeout(wait), 504, "timeout", nothing()),
             (Error::Unknown { reason: text() }, 504, "outcome_unknown", nothing()),
             (Error::StillRunning(text()), 504, "timeout", nothing()),

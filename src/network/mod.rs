@@ -11,7 +11,7 @@
 //!    the documented JSON error; any other is answered by Actix itself with
 //!    an empty 400, 408 or 431, and the connection is closed.
 //! 2. Memory is bounded. Requests and the bytes of their bodies are counted
-//!    while they are in flight (`admission`), an oversized body is refused at
+//!    while they are in flight (`edge/gate.rs`), an oversized body is refused at
 //!    the byte that crosses the limit, and a large answer leaves in slices that
 //!    stay counted until the client has taken them (`paced`).
 //! 3. Connections are bounded by what the process may open, and end when the head of a request
@@ -33,7 +33,6 @@ pub mod etcd_gateway;
 pub mod raft;
 
 mod access;
-mod admission;
 mod alarms;
 mod api;
 mod backup;

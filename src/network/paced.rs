@@ -22,8 +22,7 @@ use bytes::Bytes;
 use futures_util::{Stream, stream};
 use serde::Serialize;
 
-use super::admission::Permit;
-use super::call::Call;
+use super::call::{Call, RequestPermit};
 use super::connection::Connection;
 use super::error::Failure;
 use super::offload::offload;
@@ -41,7 +40,7 @@ pub(super) const STALL: Duration = Duration::from_secs(30);
 /// `Overloaded` if so many bytes are in flight that these don't fit.
 pub(super) fn answer(
     call: &Call,
-    permit: Permit,
+    permit: RequestPermit,
     response: &mut HttpResponseBuilder,
     bytes: Bytes,
 ) -> Result<HttpResponse, Failure> {
@@ -53,7 +52,7 @@ pub(super) fn answer(
 /// whose bytes the permit may count until then.
 pub(super) async fn json_answer(
     call: &Call,
-    permit: Permit,
+    permit: RequestPermit,
     response: &mut HttpResponseBuilder,
     Source { bytes, counted }: Source,
     write: impl FnOnce(&mut CountedJson) -> serde_json::Result<()> + Send + 'static,
@@ -62,7 +61,7 @@ pub(super) async fn json_answer(
     let written = offload(bytes, move || write(&mut json).map(|()| json)).await;
     // All that is answered has a JSON form, so that only counting can fail.
     let CountedJson { bytes, mut permit, .. } = written.map_err(|_| call.overloaded())?;
-    permit.shrink(counted);
+    permit.held.shrink(counted);
     let response = response.content_type(ContentType::json());
     Ok(held(&call.request, call.shared.stall, response, bytes.into(), permit))
 }
@@ -81,7 +80,7 @@ pub(super) struct Source {
 pub(super) struct CountedJson {
     bytes: Vec<u8>,
     counted: usize,
-    permit: Permit,
+    permit: RequestPermit,
 }
 
 impl CountedJson {
@@ -99,7 +98,7 @@ impl io::Write for CountedJson {
         let length = self.bytes.len() + part.len();
         if length > UNCOUNTED_ANSWER_BYTES.max(self.counted) {
             let more = (length - self.counted).next_multiple_of(UNCOUNTED_ANSWER_BYTES);
-            if !self.permit.grow(more) {
+            if !self.permit.held.grow(more) {
                 return Err(io::ErrorKind::QuotaExceeded.into());
             }
             self.counted += more;

@@ -27,7 +27,6 @@ use kvorum_tls::Acceptor;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-use super::admission::Admission;
 use super::call::Shared;
 use super::connection::{Connection, ResponseBody, Socket, Worker};
 use super::entrance::Entrance;
@@ -36,7 +35,6 @@ use super::traffic::HttpTraffic;
 use super::{expectation, paced};
 use crate::config::ConsoleMode;
 use crate::edge::descriptors::{Connections, Party};
-use crate::edge::inflight::InflightBytes;
 use crate::edge::origins::Origins;
 use crate::service::Service;
 
@@ -70,12 +68,6 @@ impl Default for Patience {
 pub struct HttpOptions {
     /// Worker threads, at least one.
     pub workers: usize,
-    /// The largest body of a call that carries JSON; values have a limit of their own.
-    pub max_request_bytes: usize,
-    /// The most requests in flight, over all workers; more are refused with 429.
-    pub max_inflight_requests: usize,
-    /// Counts the bytes that requests in flight hold: bodies and large answers.
-    pub inflight_bytes: Arc<InflightBytes>,
     /// Counts the requests.
     pub traffic: Arc<HttpTraffic>,
     /// The places for connections.
@@ -187,18 +179,14 @@ pub(super) fn start_with(
     patience: Patience,
     raft_routes: impl Fn(&mut web::ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<HttpServer> {
-    let admission = Admission::new(options.max_inflight_requests, &options.inflight_bytes);
-    let max_request_bytes = options.max_request_bytes;
     let body_patience = options.request_timeout;
     let console = options.console;
     let traffic = Arc::clone(&options.traffic);
-    if let Some(visits) = service.visits() {
+    if let Some(visits) = &service.gate.visits {
         traffic.tell(visits);
     }
     run("http", Party::Client, listener, options, patience, move |config| {
-        let admission = Arc::clone(&admission);
-        let (service, stall) = (service.clone(), patience.stall);
-        let shared = Shared::new(service, admission, max_request_bytes, body_patience, stall, console);
+        let shared = Shared { service: service.clone(), body_patience, stall: patience.stall, console };
         config.app_data(Rc::new(shared));
         raft_routes(config);
         Table::new(&traffic).configure(config);

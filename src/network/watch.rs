@@ -25,6 +25,7 @@ use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, Item, text_or_base64};
 use super::paced;
 use super::query::Query;
+use crate::edge::bound::Bound;
 use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
@@ -166,8 +167,6 @@ fn is_recoverable(error: &Error) -> bool {
             Error::NotLeader { .. }
                 | Error::Unavailable { .. }
                 | Error::Overloaded { .. }
-                | Error::UserOverloaded { .. }
-                | Error::Throttled { .. }
                 | Error::ReadTimeout(_)
         )
 }
@@ -218,7 +217,7 @@ async fn begin(call: &Call) -> Result<HttpResponse, Failure> {
     let mut session = call.caller().watches().with_messages_of(EVENT_BYTES_AHEAD);
     session.create(WatchRequest { from: Some(from), ..wish }).await.map_err(|refusal| match refusal {
         NotWatched::Refused(WatchRefusal::DuplicateId | WatchRefusal::TooMany { .. }) => {
-            Error::Overloaded { node: call.caller().node_id() }
+            call.refuse(Bound::Streams)
         }
         NotWatched::Failed(error) => error,
     })?;

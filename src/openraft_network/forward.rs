@@ -416,8 +416,6 @@ impl ManageError {
             | Error::Compacted { .. }
             | Error::FutureRevision { .. }
             | Error::Overloaded { .. }
-            | Error::UserOverloaded { .. }
-            | Error::Throttled { .. }
             | Error::ReadTimeout(_)
             | Error::Damaged { .. }
             | Error::Internal { .. }) => Self::Internal { node, reason: other.to_string() },

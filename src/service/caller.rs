@@ -51,6 +51,7 @@ use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
+use crate::edge::bound::Bound;
 use crate::edge::gate::{Asker, CallPermit};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::edge::visits::Visit;
@@ -221,16 +222,16 @@ impl Caller {
     /// Takes a place among the calls of this kind, which `author` asks for, until what this gives is dropped.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] or [`Error::Throttled`] when there is none for it.
+    /// [`Error::Overloaded`] when there is none for it.
     pub(super) fn enter(&self, calls: CallKind, author: &Author) -> Result<CallPermit<'_>, Error> {
-        let load = &self.service.load;
+        let gate = &self.service.gate;
         if self.goes_on {
-            return Ok(load.go_on(calls));
+            return Ok(gate.go_on(calls));
         }
         if let Author::User { name, at: _ } = author {
             self.asker.set(Holder::user(name));
         }
-        load.enter(calls, Asker { author, from: self.from, holder: self.holder() })
+        gate.enter(calls, Asker { author, from: self.from, holder: self.holder() })
     }
 
     /// The same caller, of whose request `visit` takes note.
@@ -242,7 +243,7 @@ impl Caller {
     /// The bytes that its answers count among.
     pub(super) fn inflight(&self) -> Arc<InflightBytes> {
         let own = self.visit.as_ref().and_then(|visit| visit.inflight());
-        own.unwrap_or_else(|| Arc::clone(self.service.load.bytes_of(self.holder())))
+        own.unwrap_or_else(|| Arc::clone(self.service.gate.memory_of(self.holder())))
     }
 
     /// The id of the node that is asked.
@@ -293,7 +294,7 @@ impl Caller {
 
     fn too_much(&self, bytes: usize) -> Error {
         let own = self.visit.as_ref().and_then(|visit| visit.no_room(bytes));
-        own.unwrap_or_else(|| Error::Overloaded { node: self.node_id() })
+        own.unwrap_or_else(|| Error::overloaded(self.node_id(), Bound::Memory))
     }
 
     /// Whether it has said who it is, be it true or not.

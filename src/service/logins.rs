@@ -6,6 +6,8 @@ use super::SignedTokens;
 use super::passwords::Passwords;
 use crate::access::AccessRefusal;
 use crate::deadline::Deadline;
+use crate::edge::bound::Bound;
+use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
 
@@ -18,6 +20,7 @@ const BEARABLE_COST: u32 = 16;
 pub(super) struct Logins {
     node: Arc<LocalNode>,
     passwords: Passwords,
+    refusals: Refusals,
     /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
     pub(super) signed_tokens: Option<SignedTokens>,
     /// The token of the operator of this node's machine.
@@ -25,10 +28,14 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    pub(super) fn new(node: &Arc<LocalNode>, signed_tokens: Option<SignedTokens>) -> Self {
+    pub(super) fn new(
+        node: &Arc<LocalNode>,
+        signed_tokens: Option<SignedTokens>,
+        refusals: Refusals,
+    ) -> Self {
         node.store.tokens().set_ttl(node.config.auth_token_ttl);
         let passwords = Passwords::new(node.config.bcrypt_cost);
-        Self { node: Arc::clone(node), passwords, signed_tokens, operator_token: OnceLock::new() }
+        Self { node: Arc::clone(node), passwords, refusals, signed_tokens, operator_token: OnceLock::new() }
     }
 
     /// The hash of a password that is to be stored; empty for an empty one, which lets nobody in.
@@ -45,7 +52,7 @@ impl Logins {
         let passwords = &self.passwords;
         let cost = passwords.cost;
         let hashed = passwords.run(move || bcrypt::hash_with_result(password, cost)).await;
-        let parts = hashed.ok_or_else(|| Error::Overloaded { node: self.node.id() })?;
+        let parts = hashed.ok_or_else(|| self.refusals.by(Bound::Logins))?;
         let parts = parts
             .map_err(|error| Error::Internal { node: self.node.id(), reason: format!("bcrypt: {error}") })?;
         // As etcd writes it, which a snapshot may be restored by.
@@ -92,7 +99,7 @@ impl Logins {
             is_bearable && bcrypt::verify(password, &hash).unwrap_or(false)
         };
         let verified = tokio::time::timeout_at(deadline.at, passwords.run(work)).await.ok().flatten();
-        let is_right = verified.ok_or_else(|| Error::Overloaded { node: self.node.id() })?;
+        let is_right = verified.ok_or_else(|| self.refusals.by(Bound::Logins))?;
         if !is_right {
             return Err(AccessRefusal::WrongPassword.into());
         }

@@ -305,9 +305,6 @@ impl Service {
             "Leases that this node ended as the leader, as their time was up",
             self.leases.expired.get(),
         );
-        self.load.figures(out);
-        if let Some(visits) = self.visits() {
-            visits.figures(out);
-        }
+        self.gate.figures(out);
     }
 }

@@ -34,9 +34,7 @@ pub use crate::backups::status::{ArchiveMoment, ArchiveWindow, BackupStatus, Tes
 use crate::consensus::Consensus;
 pub use crate::consensus::consistency::Consistency;
 pub use crate::consensus::readiness::Contact;
-use crate::edge::gate::Load;
-use crate::edge::inflight::InflightBytes;
-use crate::edge::visits::Visits;
+use crate::edge::gate::Gate;
 use crate::leases::Leases;
 pub use crate::leases::renewals::LeaseRenewed;
 use crate::local::LocalNode;
@@ -70,47 +68,27 @@ pub struct Service {
     pub(crate) upkeep: Arc<Upkeep>,
     watch: WatchHub,
     logins: Logins,
-    /// The load that callers bring.
-    load: Load,
-    /// Users' limits and the access log, if there are any.
-    visits: Option<Visits>,
+    /// The bounds that calls meet.
+    pub gate: Arc<Gate>,
     stats: Stats,
 }
 
 impl Service {
     /// Starts all parts on `node`, each after those that it needs. Their tasks end with Raft.
-    pub(crate) fn start(
-        node: LocalNode,
-        inflight: &Arc<InflightBytes>,
-        signed_tokens: Option<SignedTokens>,
-        visits: Option<Visits>,
-    ) -> Arc<Self> {
+    pub(crate) fn start(node: LocalNode, gate: Arc<Gate>, signed_tokens: Option<SignedTokens>) -> Arc<Self> {
         let node = Arc::new(node);
-        let logins = Logins::new(&node, signed_tokens);
-        let consensus = Consensus::start(&node, inflight);
+        let logins = Logins::new(&node, signed_tokens, gate.refusals.clone());
+        let consensus = Consensus::start(&node, &gate);
         let usual = WatchOptions::default();
         let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
         let progress_interval = progress_interval.unwrap_or(usual.progress_interval);
         let watch =
             WatchHub::start(node.store.clone(), WatchOptions { progress_interval, ..usual }, &node.runtime);
         let members = Members::start(&consensus);
-        let leases = Leases::start(&consensus);
-        let backups = Backups::start(&members);
+        let leases = Leases::start(&consensus, gate.refusals.clone());
+        let backups = Backups::start(&members, gate.refusals.clone());
         let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
-        let load = Load::new(node.id(), node.limits().max_inflight_requests, &node.limits().rates, inflight);
         let stats = Stats::new();
-        Arc::new(Self {
-            node,
-            consensus,
-            members,
-            leases,
-            backups,
-            upkeep,
-            watch,
-            logins,
-            load,
-            visits,
-            stats,
-        })
+        Arc::new(Self { node, consensus, members, leases, backups, upkeep, watch, logins, gate, stats })
     }
 }

@@ -12,7 +12,6 @@ use crate::config::Limits;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::readiness::Contact;
 use crate::deadline::Deadline;
-use crate::edge::visits::Visits;
 use crate::error::Error;
 use crate::metrics::Figures;
 
@@ -29,11 +28,6 @@ impl Service {
     pub fn trust_operator(&self, token: String) {
         // Once for a node, at its start.
         let _ = self.logins.operator_token.set(token);
-    }
-
-    /// Begins the visits of clients' requests, where users have limits or an access log is kept.
-    pub fn visits(&self) -> Option<&Visits> {
-        self.visits.as_ref()
     }
 
     /// Shows what `figures` adds among this node's metrics; the first call counts.

@@ -360,7 +360,8 @@ tests:
               description: >-
                 Some calls are refused so that others are served; the reason is time. With
                 "share", one caller asks for most, and the refusals name it; with "time", writes arrive
-                faster than they are answered; with "places", there are very many callers.
+                faster than they are answered; with "places", there are very many callers. The manual
+                lists all of them under "Overload".
 
   - name: one archive is late, and of another one a single node does not hear
     interval: 1m

@@ -18,9 +18,10 @@ mod server {
     pub mod raft_types;
 }
 
-/// The count of bytes in flight, which outcomes carry.
+/// The bounds that errors name, and the count of bytes in flight, which outcomes carry.
 #[path = "../../../src/edge"]
 pub mod edge {
+    pub mod bound;
     pub mod inflight;
 }
 

@@ -166,7 +166,7 @@ fn who_goes_away_leaves_neither_a_copy_nor_a_place_behind() {
     // Few pieces wait, and there are more of them.
     let pending = [begin().unwrap(), begin().unwrap()];
     assert_eq!(copies(&node), 2);
-    assert!(matches!(begin(), Err(Error::Overloaded { node: 1 })));
+    assert!(matches!(begin(), Err(Error::Overloaded { bound: crate::edge::bound::Bound::Exports, .. })));
     drop(pending);
     eventually(|| copies(&node) == 0);
     eventually(|| begin().is_ok());

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::edge::bound::Bound;
 use crate::edge::inflight::InflightBytes;
 use crate::edge::pool::{Permit, Pool};
-use crate::error::Error;
+use crate::edge::refusals::Refusals;
+use crate::error::{Error, RETRY_AFTER};
 
 /// Users from whose number on those who ask for nothing are forgotten.
 const MANY_USERS: usize = 1_024;
@@ -20,7 +21,7 @@ pub(super) struct Shares {
     max_bytes: usize,
     all: Arc<InflightBytes>,
     users: Mutex<HashMap<String, Arc<Share>>>,
-    refused: AtomicU64,
+    refusals: Refusals,
 }
 
 #[derive(Debug)]
@@ -33,16 +34,21 @@ struct Share {
 
 impl Shares {
     /// `None` if both bounds are zero, which is none.
-    pub(super) fn new(max_requests: usize, max_bytes: usize, all: &Arc<InflightBytes>) -> Option<Self> {
-        let (users, refused) = (Mutex::default(), AtomicU64::new(0));
-        let shares = || Self { max_requests, max_bytes, all: Arc::clone(all), users, refused };
+    pub(super) fn new(
+        max_requests: usize,
+        max_bytes: usize,
+        all: &Arc<InflightBytes>,
+        refusals: Refusals,
+    ) -> Option<Self> {
+        let shares =
+            || Self { max_requests, max_bytes, all: Arc::clone(all), users: Mutex::default(), refusals };
         (max_requests > 0 || max_bytes > 0).then(shares)
     }
 
     /// A place for a request of the user `name` that holds `bytes`.
     ///
     /// # Errors
-    /// [`Error::UserOverloaded`] when there is none.
+    /// [`Error::Overloaded`] when there is none.
     pub(super) fn enter(&self, name: &str, bytes: usize) -> Result<UserPermit, Error> {
         let share = self.share(name);
         let place = share.requests.take().map(|place| UserPermit { _place: place, share, bytes: 0 });
@@ -52,8 +58,11 @@ impl Shares {
 
     /// That the user has too much in flight.
     pub(super) fn refuse(&self, name: &str) -> Error {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        Error::UserOverloaded { user: name.to_owned() }
+        let reason = format!(
+            "the user {name:?} has too many requests in flight, or they hold too much \
+             (max_user_inflight_requests, max_user_inflight_bytes)"
+        );
+        self.refusals.because(Bound::User, None, reason, RETRY_AFTER)
     }
 
     fn share(&self, name: &str) -> Arc<Share> {
@@ -69,11 +78,6 @@ impl Shares {
         let share = Arc::new(Share { user: name.to_owned(), requests, bytes });
         users.insert(name.to_owned(), Arc::clone(&share));
         share
-    }
-
-    /// Requests that were refused.
-    pub(super) fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
     }
 }
 

@@ -17,7 +17,7 @@ fn user(name: &str) -> Author {
 }
 
 fn open(options: &VisitOptions<'_>) -> Visits {
-    Visits::open(options, &InflightBytes::new(1 << 20)).unwrap().unwrap()
+    Visits::open(options, &InflightBytes::new(1 << 20), &Refusals::new(1)).unwrap().unwrap()
 }
 
 fn begin(visits: &Visits, front: Front) -> Arc<Visit> {
@@ -57,7 +57,9 @@ impl Log {
 
 #[test]
 fn without_limits_and_log_there_are_no_visits() {
-    assert!(Visits::open(&VisitOptions::default(), &InflightBytes::new(1)).unwrap().is_none());
+    assert!(
+        Visits::open(&VisitOptions::default(), &InflightBytes::new(1), &Refusals::new(1)).unwrap().is_none()
+    );
 }
 
 #[test]
@@ -148,13 +150,15 @@ fn a_file_that_was_moved_is_made_anew() {
 fn a_log_that_cannot_be_opened_is_refused_with_its_name() {
     let path = PathBuf::from("/nowhere/access.jsonl");
     let options = VisitOptions { log: Some(&path), ..VisitOptions::default() };
-    let refusal = Visits::open(&options, &InflightBytes::new(1)).unwrap_err().to_string();
+    let refusal = Visits::open(&options, &InflightBytes::new(1), &Refusals::new(1)).unwrap_err().to_string();
     assert!(refusal.contains("/nowhere/access.jsonl"), "{refusal}");
 }
 
 #[test]
 fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
-    let visits = open(&VisitOptions { max_user_requests: 2, ..VisitOptions::default() });
+    let (options, refusals) =
+        (VisitOptions { max_user_requests: 2, ..VisitOptions::default() }, Refusals::new(1));
+    let visits = Visits::open(&options, &InflightBytes::new(1), &refusals).unwrap().unwrap();
     let asks = |front, author: &Author| {
         let visit = begin(&visits, front);
         visit.note(Some(author), Request::Look).map(|()| visit)
@@ -163,7 +167,7 @@ fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
     let first = asks(GRPC, &bob).unwrap();
     first.note(Some(&bob), Request::Look).expect("a request takes one place");
     let _second = asks(GRPC, &bob).unwrap();
-    assert!(matches!(asks(GRPC, &bob), Err(Error::UserOverloaded { user }) if user == "bob"));
+    assert!(matches!(asks(GRPC, &bob), Err(Error::Overloaded { reason, .. }) if reason.contains("\"bob\"")));
     let _others = [
         asks(GRPC, &user("eve")).unwrap(),
         asks(GRPC, &Author::Operator).unwrap(),
@@ -182,16 +186,16 @@ fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
     let _third = asks(GRPC, &bob).unwrap();
     assert!(asks(GRPC, &bob).is_err());
     let mut figures = Figures::default();
-    visits.figures(&mut figures);
+    refusals.figures(&[], &mut figures);
     let text = figures.encode(crate::metrics::Form::Classic);
-    assert!(text.contains("kvorum_user_limit_refusals_total 2\n"), "{text}");
+    assert!(text.contains("reason=\"user\"} 2\n"), "{text}");
 }
 
 #[test]
 fn the_bytes_of_a_users_requests_and_answers_have_a_bound() {
     let all = InflightBytes::new(1 << 20);
     let options = VisitOptions { max_user_bytes: 100_000, ..VisitOptions::default() };
-    let visits = Visits::open(&options, &all).unwrap().unwrap();
+    let visits = Visits::open(&options, &all, &Refusals::new(1)).unwrap().unwrap();
     let put = |bytes: usize| Command::put("k", Bytes::from(vec![0; bytes]));
     let (first, second) = (begin(&visits, GRPC), begin(&visits, GRPC));
     let bob = user("bob");

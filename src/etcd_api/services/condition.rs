@@ -2,7 +2,6 @@
 
 use super::figures;
 use crate::command::Alarm;
-use crate::edge::visits::Visits;
 use crate::etcd_api::Condition;
 use crate::metrics::Figures;
 use crate::service::Service;
@@ -31,9 +30,5 @@ impl Condition for Service {
 
     fn figures(&self, out: &mut Figures) {
         figures::add(&self.vitals(), out);
-    }
-
-    fn visits(&self) -> Option<Visits> {
-        Self::visits(self).cloned()
     }
 }

@@ -39,7 +39,7 @@ impl Context {
         let info: Option<&TcpConnectInfo> = request.extensions().get();
         credentials.from = info.and_then(|info| info.remote_addr).map(|addr| addr.ip());
         credentials.reads_only = request.extensions().get::<ReadsOnly>().is_some();
-        let visit = self.service.visits().and_then(|_| request.extensions().get().cloned());
+        let visit = self.service.gate.visits.as_ref().and_then(|_| request.extensions().get().cloned());
         self.service.caller(credentials).during(visit).staying(deadline(request.metadata().as_ref()))
     }
 

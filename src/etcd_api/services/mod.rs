@@ -42,7 +42,7 @@ use tonic::server::NamedService as _;
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
 use crate::edge::inflight::AnswerBytes;
 
-/// The answer `message`, which goes on counting the `bytes` that it was made of: the gate takes
+/// The answer `message`, which goes on counting the `bytes` that it was made of: the interceptor takes
 /// them over until it has left.
 fn counted<T>(message: T, bytes: AnswerBytes) -> Response<T> {
     let mut response = Response::new(message);

@@ -7,9 +7,10 @@
 use tonic::{Code, Status};
 
 use crate::access::AccessRefusal;
+use crate::edge::bound::Bound;
 use crate::error::Error;
-use crate::etcd_api::refusals::too_many;
 pub(super) use crate::etcd_api::refusals::{no_leader, stopped};
+use crate::etcd_api::refusals::{refused_by, too_many};
 
 /// The longest message; the rest of a longer one is cut off.
 const MAX_MESSAGE_CHARS: usize = 512;
@@ -36,11 +37,7 @@ pub(super) fn of(error: &Error) -> Status {
         Error::DeletionTooLarge { .. } => {
             (Code::ResourceExhausted, "etcdserver: too much to delete at once; delete smaller ranges")
         }
-        Error::ScanTooLarge { .. }
-        | Error::AnswerTooLarge { .. }
-        | Error::QuotaExceeded { .. }
-        | Error::UserOverloaded { .. }
-        | Error::Throttled { .. } => {
+        Error::ScanTooLarge { .. } | Error::AnswerTooLarge { .. } | Error::QuotaExceeded { .. } => {
             return ours(Code::ResourceExhausted, error);
         }
         Error::NoSpace { .. } => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
@@ -53,7 +50,11 @@ pub(super) fn of(error: &Error) -> Status {
             (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
         }
         Error::NotLeader { .. } | Error::Unavailable { .. } => return no_leader(),
-        Error::Overloaded { .. } => return too_many(),
+        // etcd has no such bounds, and their reasons tell more than its words would.
+        Error::Overloaded { bound, .. } if bound.is_one_callers() || *bound == Bound::Time => {
+            return refused_by(*bound, ours(Code::ResourceExhausted, error));
+        }
+        Error::Overloaded { bound, .. } => return too_many(*bound),
         Error::ReadTimeout(_) | Error::StillRunning(_) | Error::CatchUp { .. } | Error::Unknown { .. } => {
             (Code::Unavailable, "etcdserver: request timed out")
         }

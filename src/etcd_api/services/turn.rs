@@ -379,8 +379,6 @@ pub(super) fn is_passing(error: &Error) -> bool {
         Error::NotLeader { .. }
             | Error::Unavailable { .. }
             | Error::Overloaded { .. }
-            | Error::UserOverloaded { .. }
-            | Error::Throttled { .. }
             | Error::ReadTimeout(_)
             | Error::Unknown { .. }
     )

@@ -25,7 +25,11 @@ impl Fixture {
     fn roomy(max_inflight_requests: usize) -> Self {
         // A busy machine may take long for so many.
         let body_patience = 4 * PATIENCE;
-        let options = EtcdOptions { max_inflight_requests, body_patience, ..limits() };
+        let options = EtcdOptions {
+            gate: super::gate(max_inflight_requests, &crate::edge::inflight::InflightBytes::new(8 << 20)),
+            body_patience,
+            ..limits()
+        };
         Self::with(options, ServerOptions::default())
     }
 

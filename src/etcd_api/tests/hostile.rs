@@ -91,8 +91,10 @@ async fn large_requests_are_refused() {
 
 #[tokio::test]
 async fn simple_calls_are_bounded_and_streams_are_not_among_them() {
-    let fixture =
-        Fixture::with(EtcdOptions { max_inflight_requests: 1, ..limits() }, ServerOptions::default());
+    let fixture = Fixture::with(
+        EtcdOptions { gate: super::gate(1, &crate::edge::inflight::InflightBytes::new(8 << 20)), ..limits() },
+        ServerOptions::default(),
+    );
     let channel = fixture.channel().await;
     let mut answers = WatchClient::new(channel.clone()).watch(futures_util::stream::pending()).await.unwrap();
     let mut locks = LockClient::new(channel.clone());
@@ -120,7 +122,7 @@ async fn simple_calls_are_bounded_and_streams_are_not_among_them() {
 #[tokio::test]
 async fn bytes_in_flight_are_bounded_whatever_carries_them() {
     let inflight = InflightBytes::new(200 << 10);
-    let options = EtcdOptions { inflight_bytes: Arc::clone(&inflight), ..limits() };
+    let options = EtcdOptions { gate: super::gate(64, &inflight), ..limits() };
     let fixture = Fixture::with(options, ServerOptions::default());
     let mut channel = fixture.channel().await;
     let begun = Bytes::from([&[0, 0, 8, 0, 0][..], &vec![0; 150 << 10]].concat());

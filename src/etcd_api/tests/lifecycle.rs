@@ -319,9 +319,6 @@ async fn the_http_front_carries_the_same_calls() {
     let fixture = Fixture::new();
     let options = HttpOptions {
         workers: 1,
-        max_request_bytes: MAX_REQUEST_BYTES,
-        max_inflight_requests: 64,
-        inflight_bytes: InflightBytes::new(1 << 20),
         traffic: Arc::default(),
         connections: Connections::new(Shares::now()),
         origins: Arc::default(),
@@ -500,7 +497,7 @@ async fn streams_end_when_their_callers_time_is_up() {
 #[tokio::test]
 async fn calls_may_carry_long_metadata_which_count() {
     let inflight = InflightBytes::new(200_000);
-    let options = EtcdOptions { inflight_bytes: Arc::clone(&inflight), ..limits() };
+    let options = EtcdOptions { gate: super::gate(64, &inflight), ..limits() };
     let fixture = Fixture::with(options, ServerOptions::default());
     let mut locks = LockClient::new(fixture.channel().await);
     let mut with_metadata = async |name, size| {

@@ -28,6 +28,8 @@ use tonic::transport::{Channel, Endpoint};
 use self::services::{Locks, Watches};
 use super::*;
 use crate::command::Alarm;
+use crate::config::Limits;
+use crate::edge::inflight::InflightBytes;
 use crate::metrics::Figures;
 
 /// Far beyond what any answer takes, so that a hang fails instead of waiting.
@@ -99,11 +101,15 @@ impl Condition for Node {
     }
 }
 
+/// A gate for so many simple calls, which hold bytes of `memory`.
+pub(super) fn gate(max_inflight_requests: usize, memory: &Arc<InflightBytes>) -> Arc<Gate> {
+    Gate::open(1, &Limits { max_inflight_requests, ..Limits::default() }, memory, None).unwrap()
+}
+
 fn limits() -> EtcdOptions {
     EtcdOptions {
         max_request_bytes: MAX_REQUEST_BYTES,
-        max_inflight_requests: 64,
-        inflight_bytes: InflightBytes::new(8 << 20),
+        gate: gate(64, &InflightBytes::new(8 << 20)),
         body_patience: Duration::from_secs(10),
         origins: Arc::default(),
     }

@@ -13,7 +13,6 @@ use crate::NodeId;
 use crate::command::{Command, Op, PutOp, Txn};
 use crate::config::{Config, ConsoleMode, Limits};
 use crate::edge::descriptors::{Connections, Shares};
-use crate::edge::inflight::InflightBytes;
 use crate::edge::origins::Origins;
 use crate::metrics::Form;
 use crate::network::server::{Patience, start_with};
@@ -41,14 +40,10 @@ pub(super) fn limits() -> Limits {
     }
 }
 
-/// How a listener is served that has these limits.
+/// How a listener is served.
 pub(super) fn options() -> HttpOptions {
-    let limits = limits();
     HttpOptions {
         workers: 1,
-        max_request_bytes: limits.max_request_bytes,
-        max_inflight_requests: limits.max_inflight_requests,
-        inflight_bytes: InflightBytes::new(limits.max_inflight_bytes),
         traffic: Arc::default(),
         connections: Connections::new(Shares::of(4_096, 1)),
         origins: Arc::default(),
@@ -97,7 +92,6 @@ impl Setup {
     pub(super) fn start(self) -> Fixture {
         let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = listener.local_addr().unwrap();
-        let limits = self.limits.clone();
         let configure = |config: &mut Config| {
             config.id = self.id;
             config.cluster_secret = self.secret.map(|secret| secret.to_owned().into());
@@ -106,9 +100,6 @@ impl Setup {
         let node =
             if self.has_cluster { Node::start_alone(addr, configure) } else { Node::start(addr, configure) };
         let options = HttpOptions {
-            max_request_bytes: limits.max_request_bytes,
-            max_inflight_requests: limits.max_inflight_requests,
-            inflight_bytes: Arc::clone(&node.replica.inflight),
             connections: Connections::new(self.shares),
             origins: Arc::new(self.origins),
             console: self.console,

@@ -64,7 +64,7 @@ fn a_greedy_client_is_refused_and_a_modest_one_never() {
     for write in greedy {
         match node.run(write).unwrap() {
             Ok(_) => {}
-            Err(refusal @ Error::Throttled { code: "user_overloaded", .. }) => {
+            Err(refusal @ Error::Overloaded { bound: crate::edge::bound::Bound::Share, .. }) => {
                 assert!(refusal.to_string().starts_with("the client at 10.0.0.1 has "), "{refusal}");
             }
             Err(other) => panic!("{other}"),

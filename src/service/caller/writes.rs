@@ -51,7 +51,7 @@ impl Caller {
         // hold up the others.
         let entered = match self.service.consensus.expected_wait() {
             Some(expected) if expected > self.stays() => {
-                Err(self.service.load.too_late(expected, self.stays()))
+                Err(self.service.gate.too_late(expected, self.stays()))
             }
             Some(_) | None => self.enter(CallKind::Writes, author),
         };
