@@ -14,4 +14,5 @@ pub mod inflight;
 pub mod origins;
 pub mod pool;
 pub mod refusals;
+pub mod stall;
 pub mod visits;

@@ -1,12 +1,12 @@
-//! The things that the calls of one connection share: a way to cut it off, a bound on how many of
-//! them last, and whether its client takes what it has asked for.
+//! A connection as its calls share it: a way to cut it off, a bound on how many of them last,
+//! and whether its client takes what it has asked for.
 //!
 //! HTTP/2 bounds all that a connection does at once, and clients wait silently when they meet
 //! that bound. Calls that last for as long as their client likes therefore have a lower bound of
 //! their own, which is told, so that there is always room for the others.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -16,6 +16,7 @@ use super::refusals::refused_by;
 use crate::edge::bound::Bound;
 use crate::edge::pool::{Permit, Pool};
 use crate::edge::refusals::Refusals;
+use crate::edge::stall::{Progress, STALL, StallGuard};
 
 /// The most that a connection may do at once. Each stream may have sent one small frame that was
 /// not read yet, for which the server's window for a connection has room.
@@ -33,23 +34,23 @@ pub(super) struct Connection(Arc<Shared>);
 struct Shared {
     cut: Notify,
     lasting: Arc<Pool>,
-    /// Answers of simple calls that are made and have not left.
-    leaving: AtomicUsize,
-    /// Grows whenever a part of one has left.
-    taken: AtomicUsize,
+    /// The answers of simple calls that are made and have not left.
+    answers: Progress,
 }
 
 impl Default for Shared {
     fn default() -> Self {
-        let (leaving, taken) = Default::default();
-        Self { cut: Notify::new(), lasting: Pool::new(MAX_LASTING), leaving, taken }
+        Self { cut: Notify::new(), lasting: Pool::new(MAX_LASTING), answers: Progress::default() }
     }
 }
 
 impl Connection {
-    /// Cuts it off.
-    pub(super) fn cut(&self) {
-        self.0.cut.notify_one();
+    /// Cuts it off if its client takes no slice of an answer, until what this gives is dropped.
+    pub(super) fn guard(&self) -> StallGuard {
+        let shared = Arc::clone(&self.0);
+        let (guard, watch) = StallGuard::new(STALL, move || shared.cut.notify_one());
+        tokio::spawn(watch);
+        guard
     }
 
     /// Waits until it is to be cut off.
@@ -74,7 +75,7 @@ impl Connection {
 
     /// Notes an answer that is made, until it has left.
     pub(super) fn answer(&self) -> Answering {
-        self.0.leaving.fetch_add(1, Ordering::Relaxed);
+        self.0.answers.waiting.fetch_add(1, Ordering::Relaxed);
         Answering { connection: self.clone(), was_asked_for: false }
     }
 
@@ -82,16 +83,7 @@ impl Connection {
     /// holds a place among the calls in flight, and a client that reads nothing would keep all others
     /// out.
     pub(super) async fn is_stuck(&self, patience: Duration) {
-        let mut before = None;
-        loop {
-            tokio::time::sleep(patience).await;
-            let is_answering = self.0.leaving.load(Ordering::Relaxed) > 0;
-            let now = is_answering.then(|| self.0.taken.load(Ordering::Relaxed));
-            if now.is_some() && now == before {
-                return;
-            }
-            before = now;
-        }
+        self.0.answers.stalled(patience).await;
     }
 }
 
@@ -107,7 +99,7 @@ impl Answering {
     /// that it has taken what came before.
     pub(super) fn progress(&mut self) {
         if self.was_asked_for {
-            self.connection.0.taken.fetch_add(1, Ordering::Relaxed);
+            self.connection.0.answers.steps.fetch_add(1, Ordering::Relaxed);
         }
         self.was_asked_for = true;
     }
@@ -115,8 +107,8 @@ impl Answering {
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        self.connection.0.taken.fetch_add(1, Ordering::Relaxed);
-        self.connection.0.leaving.fetch_sub(1, Ordering::Relaxed);
+        self.connection.0.answers.steps.fetch_add(1, Ordering::Relaxed);
+        self.connection.0.answers.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

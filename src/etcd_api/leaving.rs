@@ -4,16 +4,12 @@
 //! messages of streams in protobuf: a long one is encoded as its client takes it.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix};
-use tokio::task::AbortHandle;
 use tonic::Status;
 
 use super::arriving::CallBytes;
@@ -21,12 +17,7 @@ use super::connection::Connection;
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
 use crate::edge::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
-
-/// Bytes that leave at a time, so that the others are still counted.
-const SLICE: usize = 64 << 10;
-/// How long a client may take for one slice. Otherwise a few readers could hold all that may
-/// be in flight for good.
-pub(super) const STALL: Duration = Duration::from_secs(30);
+use crate::edge::stall::{SLICE, StallGuard};
 
 /// The calls that change nothing and may have long answers.
 const READS: [&str; 3] =
@@ -81,7 +72,7 @@ impl<B> Leaving<B> {
         connection: Option<Connection>,
     ) -> Self {
         // From the start: a client may leave no room for the first byte.
-        let guard = connection.as_ref().filter(|_| counted.count() > 0).map(StallGuard::start);
+        let guard = connection.as_ref().filter(|_| counted.count() > 0).map(Connection::guard);
         Self {
             body,
             method,
@@ -102,7 +93,7 @@ impl<B> Leaving<B> {
         bytes: CallBytes,
         connection: Option<Connection>,
     ) -> Self {
-        let guard = connection.as_ref().map(StallGuard::start);
+        let guard = connection.as_ref().map(Connection::guard);
         Self {
             guard,
             is_counted: true,
@@ -133,7 +124,7 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         // The client has taken what came before.
         if let Some(guard) = &self.guard {
-            guard.progress.fetch_add(1, Ordering::Relaxed);
+            guard.step();
         }
         if !self.rest.is_empty() {
             return Poll::Ready(Some(Ok(self.slice())));
@@ -155,7 +146,7 @@ where
             }
             self.is_counted = true;
             if self.guard.is_none() {
-                self.guard = self.connection.as_ref().map(StallGuard::start);
+                self.guard = self.connection.as_ref().map(Connection::guard);
             }
         }
         self.rest = data;
@@ -242,41 +233,6 @@ where
 
     fn is_end_stream(&self) -> bool {
         self.body.is_end_stream()
-    }
-}
-
-/// Cuts a connection off whose client takes no slice for [`STALL`], until it is dropped.
-struct StallGuard {
-    progress: Arc<AtomicUsize>,
-    watching: AbortHandle,
-}
-
-impl StallGuard {
-    fn start(connection: &Connection) -> Self {
-        Self::with(connection, STALL)
-    }
-
-    fn with(connection: &Connection, stall: Duration) -> Self {
-        let progress = Arc::new(AtomicUsize::new(0));
-        let (seen, connection) = (Arc::clone(&progress), connection.clone());
-        let watching = tokio::spawn(async move {
-            let mut before = 0;
-            loop {
-                tokio::time::sleep(stall).await;
-                let now = seen.load(Ordering::Relaxed);
-                if now == before {
-                    return connection.cut();
-                }
-                before = now;
-            }
-        });
-        Self { progress, watching: watching.abort_handle() }
-    }
-}
-
-impl Drop for StallGuard {
-    fn drop(&mut self) {
-        self.watching.abort();
     }
 }
 
@@ -382,17 +338,6 @@ mod tests {
             let status = Status::from_header_map(frame.trailers_ref().unwrap()).unwrap();
             assert_eq!(status.code(), code, "{method}");
             assert_eq!(inflight.held(), 0);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_client_that_takes_nothing_loses_its_connection_and_one_that_has_its_answer_does_not() {
-        let (stalled, done) = (Connection::default(), Connection::default());
-        drop(StallGuard::with(&done, Duration::from_millis(1)));
-        let _stalled = StallGuard::with(&stalled, Duration::from_millis(50));
-        tokio::select! {
-            () = done.is_cut() => panic!("it had its answer"),
-            () = stalled.is_cut() => {}
         }
     }
 }

@@ -27,11 +27,11 @@ use super::arriving::ReadOn;
 use super::authority::Lenient;
 use super::connection::{Connection, MAX_STREAMS};
 use super::door::{Arrival, Door, Line, OpenDoor};
-use super::leaving::STALL;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
 use crate::edge::descriptors::{Connections, Party, Shares};
 use crate::edge::sockets::{self, Client};
+use crate::edge::stall::STALL;
 
 /// The bytes that open every HTTP/2 connection.
 const PREFACE_BYTES: usize = 24;

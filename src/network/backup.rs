@@ -101,9 +101,9 @@ struct EndWithNode(Option<JoinHandle<()>>);
 
 impl EndWithNode {
     fn of(request: &HttpRequest) -> Self {
-        let connection = request.conn_data::<Rc<Connection>>().cloned();
+        let connection = Rc::clone(Connection::of(request));
         let stopping = request.app_data::<GracefulShutdownSignal>().cloned();
-        Self(connection.zip(stopping).map(|(connection, stopping)| {
+        Self(stopping.map(|stopping| {
             spawn(async move {
                 stopping.notified().await;
                 tokio::time::sleep(LAST_MOMENT).await;

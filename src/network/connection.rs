@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use actix_http::body::{BodySize, BoxBody, MessageBody};
-use actix_web::rt;
+use actix_web::{HttpRequest, rt};
 use bytes::Bytes;
 use kvorum_tls::{Accepted, Acceptor, Stream};
 use rustix::net::Shutdown;
@@ -67,6 +67,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// The connection by which `request` came.
+    pub(super) fn of(request: &HttpRequest) -> &Rc<Self> {
+        request.conn_data().expect("the entrance lets no request in that has no connection")
+    }
+
     /// Ends the connection, whatever it is doing. A request of which it had read nothing is not
     /// carried out.
     pub(super) fn cut(&self) {

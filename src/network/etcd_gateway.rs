@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::connection::Connection;
 use super::{paced, pieces};
 use crate::edge::origins::ReadsOnly;
+use crate::edge::stall::STALL;
 
 /// The paths under which the calls are mounted: their own, and those of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
@@ -41,7 +42,7 @@ pub type EtcdCalls = Arc<dyn Fn(Request<EtcdBody>) -> EtcdAnswer + Send + Sync>;
 
 /// Registers the calls with each worker.
 pub fn routes(calls: EtcdCalls) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
-    routes_with(calls, paced::STALL)
+    routes_with(calls, STALL)
 }
 
 /// [`routes`], with the time that a client may take for a slice of a large answer.

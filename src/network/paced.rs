@@ -6,7 +6,6 @@
 //! reader that takes no slice for [`STALL`] although there is one loses its
 //! connection, because otherwise a few such readers would hold all permits for good.
 
-use std::cell::Cell;
 use std::error::Error;
 use std::fmt::Display;
 use std::io;
@@ -27,12 +26,7 @@ use super::connection::Connection;
 use super::error::Failure;
 use super::offload::offload;
 use crate::edge::inflight::UNCOUNTED_ANSWER_BYTES;
-
-/// Bytes that are handed to Actix at a time.
-const SLICE: usize = 64 << 10;
-
-/// How long a client may take for one slice.
-pub(super) const STALL: Duration = Duration::from_secs(30);
+use crate::edge::stall::{SLICE, StallGuard};
 
 /// Finishes `response` with `bytes` as its body.
 ///
@@ -123,7 +117,7 @@ pub(super) fn held(
     if bytes.len() <= UNCOUNTED_ANSWER_BYTES {
         return response.body(bytes);
     }
-    let guard = StallGuard::of(request, stall);
+    let guard = guard(request, stall);
     response.body(BoxBody::new(Paced::whole(bytes, guard, held)))
 }
 
@@ -137,7 +131,7 @@ pub(super) fn stream(
     first: Bytes,
     more: impl Stream<Item = Result<Bytes, Failure>> + 'static,
 ) -> HttpResponse {
-    let guard = StallGuard::of(&call.request, call.shared.stall);
+    let guard = guard(&call.request, call.shared.stall);
     let (size, more) = (BodySize::Stream, Box::pin(more));
     response.body(BoxBody::new(Paced { size, rest: first, more, guard, _held: () }))
 }
@@ -155,7 +149,7 @@ where
     S: Stream<Item = Result<Bytes, E>> + Unpin + 'static,
     E: Display + Into<Box<dyn Error>> + 'static,
 {
-    let (size, guard) = (length.map_or(BodySize::Stream, BodySize::Sized), StallGuard::of(request, stall));
+    let (size, guard) = (length.map_or(BodySize::Stream, BodySize::Sized), guard(request, stall));
     response.body(BoxBody::new(Paced { size, rest: Bytes::new(), more, guard, _held: () }))
 }
 
@@ -188,7 +182,7 @@ where
     }
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, E>>> {
-        self.guard.progress();
+        self.guard.step();
         while self.rest.is_empty() {
             let Poll::Ready(next) = Pin::new(&mut self.more).poll_next(cx) else {
                 self.guard.pause();
@@ -208,56 +202,13 @@ where
     }
 }
 
-/// Cuts a connection off whose client takes nothing although there is something, until it is dropped.
-struct StallGuard {
-    progress: Rc<Progress>,
-    watch: Option<actix_web::rt::task::JoinHandle<()>>,
-}
-
-#[derive(Default)]
-struct Progress {
-    /// How often the client has asked for a slice.
-    asked: Cell<u64>,
-    /// True if there was none yet, so that it is not the client who is waited for.
-    is_paused: Cell<bool>,
-}
-
-impl StallGuard {
-    fn of(request: &HttpRequest, stall: Duration) -> Self {
-        let progress = Rc::new(Progress::default());
-        let watch = request.conn_data::<Rc<Connection>>().map(|connection| {
-            let (connection, progress) = (Rc::clone(connection), Rc::clone(&progress));
-            actix_web::rt::spawn(async move {
-                let mut before = progress.asked.get();
-                loop {
-                    tokio::time::sleep(stall).await;
-                    if progress.asked.get() == before && !progress.is_paused.get() {
-                        break;
-                    }
-                    before = progress.asked.get();
-                }
-                tracing::debug!("a client stopped reading its answer; its connection is aborted");
-                connection.cut();
-            })
-        });
-        Self { progress, watch }
-    }
-
-    fn progress(&self) {
-        let Progress { asked, is_paused } = &*self.progress;
-        asked.set(asked.get().wrapping_add(1));
-        is_paused.set(false);
-    }
-
-    fn pause(&self) {
-        self.progress.is_paused.set(true);
-    }
-}
-
-impl Drop for StallGuard {
-    fn drop(&mut self) {
-        if let Some(watch) = &self.watch {
-            watch.abort();
-        }
-    }
+/// Cuts the connection of `request` off if its client takes nothing although there is something.
+fn guard(request: &HttpRequest, stall: Duration) -> StallGuard {
+    let connection = Rc::clone(Connection::of(request));
+    let (guard, watch) = StallGuard::new(stall, move || {
+        tracing::debug!("a client stopped reading its answer; its connection is aborted");
+        connection.cut();
+    });
+    actix_web::rt::spawn(watch);
+    guard
 }

@@ -4,7 +4,6 @@
 
 use std::convert::Infallible;
 use std::fmt::Display;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -19,8 +18,9 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::connection::Connection;
 use super::error::Failure;
-use super::paced::{self, STALL};
+use super::paced;
 use super::pieces;
+use crate::edge::stall::STALL;
 use crate::error::Error;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::traffic::Exchange;
@@ -100,13 +100,11 @@ impl PeerCall for HttpCall<'_> {
 
     /// The entrance has looked at the path before; here it is certain.
     fn is_for_peers(&self) -> bool {
-        self.request.conn_data::<Rc<Connection>>().is_none_or(|connection| connection.is_for_peers())
+        Connection::of(self.request).is_for_peers()
     }
 
     fn note_peer(&self) {
-        if let Some(connection) = self.request.conn_data::<Rc<Connection>>() {
-            connection.is_a_peers();
-        }
+        Connection::of(self.request).is_a_peers();
     }
 
     async fn body(&mut self, most: usize) -> Result<Bytes, Error> {

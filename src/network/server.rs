@@ -30,12 +30,13 @@ use tokio::sync::oneshot;
 use super::call::Shared;
 use super::connection::{Connection, ResponseBody, Socket, Worker};
 use super::entrance::Entrance;
+use super::expectation;
 use super::routes::Table;
 use super::traffic::HttpTraffic;
-use super::{expectation, paced};
 use crate::config::ConsoleMode;
 use crate::edge::descriptors::{Connections, Party};
 use crate::edge::origins::Origins;
+use crate::edge::stall::STALL;
 use crate::service::Service;
 
 /// How long an idle connection is kept. Longer than the minute that proxies and
@@ -59,7 +60,7 @@ pub(super) struct Patience {
 
 impl Default for Patience {
     fn default() -> Self {
-        Self { stall: paced::STALL, head: Duration::from_secs(10) }
+        Self { stall: STALL, head: Duration::from_secs(10) }
     }
 }
 
