@@ -104,7 +104,16 @@ const CRATES: [(&str, &[&str]); 10] = [
     ("tonic", &["src/etcd_api/"]),
     ("kvorum_archive", &["src/config/archive.rs", "src/backups/", "src/store/replay"]),
     ("kvorum_etcd_proto", &["src/etcd_api/"]),
-    ("kvorum_tls", &["src/node/tls.rs", "src/network/", "src/etcd_api/", "src/openraft_network/carrier.rs"]),
+    (
+        "kvorum_tls",
+        &[
+            "src/node/tls.rs",
+            "src/edge/sockets.rs",
+            "src/network/",
+            "src/etcd_api/",
+            "src/openraft_network/carrier.rs",
+        ],
+    ),
     (
         "openraft",
         &[

@@ -8,6 +8,7 @@
 pub(crate) mod sockets;
 
 pub mod bound;
+pub mod client;
 pub mod descriptors;
 pub mod gate;
 pub mod inflight;

@@ -35,10 +35,6 @@ const REMEMBERED: &str = "600";
 /// The header by which the console says that a request is its own, and its value.
 pub const CONSOLE: (&str, &str) = ("x-requested-with", "console");
 
-/// An extension of the requests of web pages that may only read.
-#[derive(Debug, Clone, Copy)]
-pub struct ReadsOnly;
-
 /// A header of an answer.
 pub type Header = (&'static str, String);
 

@@ -1,14 +1,18 @@
-//! The things that both fronts do with each connection that they accept.
+//! The set-up of each connection that a front accepts.
 //!
 //! A client that vanishes without a word, because its host lost power or its network went
 //! away, leaves a connection on which nothing will ever arrive. The system finds out: it asks
 //! a silent other side for a sign of life, and does not wait for receipts for ever.
 
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_tls::{Accepted, Acceptor};
 use rustix::net::sockopt;
+use tokio::net::TcpStream;
+
+use super::client::Client;
 
 /// How long a connection may be silent before its other side is asked for a sign of life.
 const SILENCE: Duration = Duration::from_secs(30);
@@ -21,17 +25,20 @@ const QUESTIONS: u32 = 3;
 #[cfg(target_os = "linux")]
 const RECEIPT_MS: u32 = (SILENCE.as_secs() as u32 + QUESTIONS * INTERVAL.as_secs() as u32) * 1_000;
 
-/// The client of a connection, as it has come; an extension of its requests.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Client {
-    /// The names in its certificate, if they say who it is.
-    pub(crate) names: Arc<[String]>,
-    /// Whether it speaks TLS.
-    pub(crate) speaks_tls: bool,
+/// Sets an accepted connection up and shakes hands, if TLS is spoken; `None` if nothing comes of that.
+pub(crate) async fn meet(stream: TcpStream, acceptor: &Acceptor) -> Option<(Accepted, Client)> {
+    // It only makes small messages slower.
+    let _ = stream.set_nodelay(true);
+    keep_alive(stream.as_fd());
+    // One that was reset has no address any more, and what it has sent must not pass for a local call.
+    let addr = Some(stream.peer_addr().ok()?);
+    let accepted = acceptor.accept(stream).await?;
+    let (names, speaks_tls) = (Arc::clone(&accepted.names), accepted.stream.is_encrypted());
+    Some((accepted, Client { addr, names, speaks_tls, reads_only: false }))
 }
 
 /// Has the system watch over the connection of `socket`.
-pub(crate) fn keep_alive(socket: BorrowedFd<'_>) {
+fn keep_alive(socket: BorrowedFd<'_>) {
     // Without any of them the connection works all the same.
     let _ = sockopt::set_socket_keepalive(socket, true);
     let _ = sockopt::set_tcp_keepidle(socket, SILENCE);
@@ -60,6 +67,22 @@ mod tests {
     use std::os::fd::AsFd as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_connection_is_met_only_while_it_has_an_address() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for is_reset in [false, true] {
+            let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let (accepted, addr) = listener.accept().await.unwrap();
+            if is_reset {
+                sockopt::set_socket_linger(&client, Some(Duration::ZERO)).unwrap();
+                drop(client);
+                accepted.readable().await.unwrap();
+            }
+            let met = meet(accepted, &Acceptor::default()).await;
+            assert_eq!(met.map(|(_, client)| client.addr), (!is_reset).then_some(Some(addr)));
+        }
+    }
 
     #[test]
     fn a_silent_connection_is_asked_three_times() {

@@ -66,7 +66,7 @@ mod tests {
     async fn a_call_reaches_the_service_that_its_path_names_or_none() {
         let says =
             |code| move |_| -> ResponseFuture { Box::pin(ready(Ok(Status::new(code, "").into_http()))) };
-        let mut dispatch = Dispatch::default()
+        let dispatch = Dispatch::default()
             .with_named("some.Busy", says(Code::DataLoss))
             .with_named("some.Idle", says(Code::Aborted));
         for (path, code) in [

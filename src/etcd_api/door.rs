@@ -3,12 +3,10 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 use kvorum_tls::Stream;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio_util::either::Either;
 
 /// A bound listener.
 #[derive(Debug)]
@@ -33,11 +31,10 @@ pub(super) enum OpenDoor {
 }
 
 /// Somebody who has connected, before the handshake.
-#[derive(Debug)]
-pub(super) enum Arrival {
-    Port(TcpStream, SocketAddr),
-    Socket(UnixStream),
-}
+pub(super) type Arrival = Either<TcpStream, UnixStream>;
+
+/// A connection after its handshake.
+pub(super) type Socket = Either<Stream<TcpStream>, UnixStream>;
 
 impl Door {
     /// Opens it on the runtime that the caller has entered.
@@ -70,74 +67,8 @@ impl OpenDoor {
     /// When dropped, nobody was let in.
     pub(super) async fn accept(&self) -> io::Result<Arrival> {
         match self {
-            Self::Port(listener) => {
-                let (stream, remote) = listener.accept().await?;
-                Ok(Arrival::Port(stream, remote))
-            }
-            Self::Socket(listener) => {
-                let (stream, _) = listener.accept().await?;
-                Ok(Arrival::Socket(stream))
-            }
-        }
-    }
-}
-
-/// A connection after its handshake.
-pub(super) enum Line {
-    Port(Stream<TcpStream>),
-    Socket(UnixStream),
-}
-
-impl AsyncRead for Line {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Port(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Socket(stream) => Pin::new(stream).poll_read(context, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for Line {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Port(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Socket(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Port(stream) => Pin::new(stream).poll_flush(context),
-            Self::Socket(stream) => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Port(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Socket(stream) => Pin::new(stream).poll_shutdown(context),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Port(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Self::Socket(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Self::Port(stream) => stream.is_write_vectored(),
-            Self::Socket(stream) => stream.is_write_vectored(),
+            Self::Port(listener) => Ok(Either::Left(listener.accept().await?.0)),
+            Self::Socket(listener) => Ok(Either::Right(listener.accept().await?.0)),
         }
     }
 }

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
-use hyper::http::Extensions;
 use hyper::{HeaderMap, Request, Response};
 use kvorum_etcd_proto::gateway::{PromptBody, Refusal};
 use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
@@ -24,21 +23,22 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::transport::server::TcpConnectInfo;
 use tonic::{Code, Status};
 
 use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
 use super::connection::{Answering, Connection};
+use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{Calls, OTHER, Traffic, name_of};
 use super::waiting::{Standing, Waiting};
 use super::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::edge::bound::Bound;
+use crate::edge::client::Client;
 use crate::edge::gate::{Api, Gate};
-use crate::edge::inflight::{AnswerBytes, Holder, UNCOUNTED_ANSWER_BYTES};
+use crate::edge::inflight::AnswerBytes;
 use crate::edge::pool::Permit;
-use crate::edge::visits::{Front, Visit, Visits};
+use crate::edge::visits::{Front, Visit};
 
 /// The simple calls that may wait for what others do.
 const MAY_WAIT: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
@@ -106,12 +106,6 @@ struct Shared {
     closed: watch::Sender<bool>,
 }
 
-/// Counts the head of a request; an extension of it.
-#[derive(Debug, Clone)]
-struct HeadBytes {
-    _held: AnswerBytes,
-}
-
 impl Interceptor {
     /// An interceptor before `services`.
     pub(super) fn new(
@@ -128,11 +122,10 @@ impl Interceptor {
     }
 
     /// A call begins.
-    fn visit(&self, name: &'static str, streams: bool, extensions: &Extensions) -> Option<Arc<Visit>> {
+    fn visit(&self, name: &'static str, streams: bool, client: &Client) -> Option<Arc<Visit>> {
         let visits = self.gate().visits.as_ref()?;
-        let from = extensions.get().and_then(|info: &TcpConnectInfo| info.remote_addr);
         let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
-        Some(visits.begin(front, || name.into(), from))
+        Some(visits.begin(front, || name.into(), client.addr))
     }
 
     /// The same for a caller that makes other answers of those that it gives.
@@ -190,17 +183,6 @@ impl Interceptor {
         }
     }
 
-    /// Counts the head of a call for as long as it exists, if it is long.
-    fn count_head<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        let bytes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-        if bytes > UNCOUNTED_ANSWER_BYTES {
-            let inflight = self.gate().memory_of(caller_at(request.extensions()));
-            let bytes = inflight.hold_answer(bytes).ok_or_else(|| too_many(Bound::Memory))?;
-            request.extensions_mut().insert(HeadBytes { _held: bytes });
-        }
-        Ok(())
-    }
-
     /// Refuses a simple call that demands a leader while there is none. Streams outlast an
     /// election, and their services end them.
     fn check_leader(&self, streams: bool, headers: &HeaderMap) -> Result<(), Status> {
@@ -249,8 +231,13 @@ impl Service<Request<Body>> for Interceptor {
         let method = method(request.uri().path());
         // Methods that are not etcd's may stream (reflection does), and are cheap.
         let streams = method.is_none_or(|method| method.client_streaming || method.server_streaming);
-        let connection = request.extensions().get::<Connection>().cloned();
-        let visit = self.visit(method.map_or(OTHER, |method| method.path), streams, request.extensions());
+        let head_bytes =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let leader = self.check_leader(streams, request.headers());
+        let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
+        let connection = envelope.connection.clone();
+        let inflight = self.gate().memory_of(envelope.client.holder());
+        let visit = self.visit(method.map_or(OTHER, |method| method.path), streams, &envelope.client);
         let mut passage = match self.admit(method, streams, connection.as_ref()) {
             Ok(passage) => passage,
             Err(status) => {
@@ -260,19 +247,19 @@ impl Service<Request<Body>> for Interceptor {
                 return Box::pin(async move { Ok(status.into_http()) });
             }
         };
-        if let Some(visit) = visit {
-            request.extensions_mut().insert(Arc::clone(&visit));
-            passage.visit = Some(visit);
-        }
-        let fits = self.check_leader(streams, request.headers()).and_then(|()| self.count_head(&mut request));
-        if let Err(status) = fits {
-            passage.code = Some(status.code());
-            return Box::pin(async move { Ok(status.into_http()) });
+        envelope.visit.clone_from(&visit);
+        passage.visit = visit;
+        match leader.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(|| too_many(Bound::Memory))) {
+            Ok(head) => envelope.head = head,
+            Err(status) => {
+                passage.code = Some(status.code());
+                return Box::pin(async move { Ok(status.into_http()) });
+            }
         }
         if let Some(place) = passage.place.take_if(|_| MAY_WAIT.contains(&passage.name)) {
             let standing =
                 passage.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
-            request.extensions_mut().insert(Waiting {
+            envelope.waiting = Some(Waiting {
                 standing: Arc::downgrade(standing),
                 gate: Arc::clone(self.gate()),
                 connection: connection.clone(),
@@ -283,7 +270,6 @@ impl Service<Request<Body>> for Interceptor {
         let deadline = deadline(request.headers());
         let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let inflight = self.gate().memory_of(caller_at(request.extensions()));
         let bytes = has_one_request.then(|| CallBytes::of(inflight));
         let remade = (self.is_inner && streams).then(|| inflight.hold());
         let (name, is_inner) = (passage.name, self.is_inner);
@@ -398,12 +384,6 @@ impl HttpBody for Passing {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
-}
-
-/// The caller, as far as its connection tells. Its user is known later.
-pub(super) fn caller_at(extensions: &Extensions) -> Holder {
-    let info: Option<&TcpConnectInfo> = extensions.get();
-    info.and_then(|info| info.remote_addr).map(|addr| Holder::at(addr.ip())).unwrap_or_default()
 }
 
 /// Tells whether the call with these `headers` demands that there is a leader.

@@ -23,6 +23,7 @@ mod authority;
 mod connection;
 mod dispatch;
 mod door;
+mod envelope;
 mod health;
 mod interceptor;
 mod leaving;
@@ -54,19 +55,19 @@ use kvorum_etcd_proto::{FILE_DESCRIPTOR_SET, method_at};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError};
-use tonic::transport::server::TcpConnectInfo;
 
 use arriving::{Arriving, CallBytes};
-use connection::Connection;
 pub use dispatch::Dispatch;
 pub use door::Door;
+use envelope::Envelope;
 pub use health::Condition;
 use health::{Health, Probe};
-use interceptor::{Interceptor, caller_at};
+use interceptor::Interceptor;
 use leaving::Leaving;
 pub use server::{GrpcServer, ServerOptions};
 pub use traffic::{CallCount, Traffic};
 
+use crate::edge::client::Client;
 use crate::edge::gate::Gate;
 pub use crate::edge::gate::MAX_STREAMED_BYTES;
 use crate::edge::origins::{Origin, Origins};
@@ -104,7 +105,9 @@ type CarriedBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Answers calls in JSON, in the vocabulary of HTTP alone.
 pub type JsonCalls = Arc<
-    dyn Fn(Request<CarriedBody>) -> Pin<Box<dyn Future<Output = Response<CarriedBody>> + Send>> + Send + Sync,
+    dyn Fn(Client, Request<CarriedBody>) -> Pin<Box<dyn Future<Output = Response<CarriedBody>> + Send>>
+        + Send
+        + Sync,
 >;
 
 /// An answer on its way.
@@ -144,7 +147,7 @@ impl EtcdApi {
     /// Answers one request: a gRPC call, a call in JSON, or a question for health or version.
     ///
     /// The future lies on the heap, for connections move what they are given several times.
-    pub fn answer<B>(&self, request: Request<B>) -> ResponseFuture
+    fn answer<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
@@ -211,23 +214,24 @@ impl EtcdApi {
     }
 
     /// Answers one call in JSON, whatever its content type says.
-    fn json<B>(&self, mut request: Request<B>) -> ResponseFuture
+    fn json<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
-        let bytes = CallBytes::of(self.calls.gate().memory_of(caller_at(request.extensions())));
-        let connection = request.extensions().get::<Connection>().cloned();
+        let Envelope { client, connection, .. } = Envelope::of(request.extensions());
+        let (gate, connection) = (self.calls.gate(), connection.clone());
+        let bytes = CallBytes::of(gate.memory_of(client.holder()));
         let method = method_at(request.uri().path());
         let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
+        let mut gateway = self.gateway.clone();
         if counted.is_none() {
-            let unfinished = CallBytes::of(&self.calls.gate().streamed);
-            request.extensions_mut().insert(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
+            let unfinished = CallBytes::of(&gate.streamed);
+            gateway = gateway.counting(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
         }
         let name = method.map_or("", |method| method.path);
-        let answer = self.gateway.clone().call(request.map(|body| Arriving::json(body, counted)));
         Box::pin(async move {
-            let Ok(response) = answer.await;
+            let response = gateway.answer(request.map(|body| Arriving::json(body, counted))).await;
             let Some(size) = response.body().size_hint().exact().filter(|size| leaving::is_counted(*size))
             else {
                 return Ok(response);
@@ -240,13 +244,11 @@ impl EtcdApi {
         })
     }
 
-    /// Calls in JSON for a front that brings connections of its own; the address of its client
-    /// is an extension of the request.
+    /// Calls in JSON for a front that brings connections of its own.
     pub fn json_calls(&self) -> JsonCalls {
         let api = self.clone();
-        Arc::new(move |mut request| {
-            let remote_addr = request.extensions().get().copied();
-            request.extensions_mut().insert(TcpConnectInfo { local_addr: None, remote_addr });
+        Arc::new(move |client, mut request| {
+            request.extensions_mut().insert(Envelope::new(client, None));
             let api = api.clone();
             Box::pin(async move {
                 let Ok(response) = api.json(request).await;

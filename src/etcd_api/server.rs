@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,22 +14,24 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_gathering::Gathering;
-use kvorum_tls::{Accepted, Acceptor};
+use kvorum_tls::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
-use tonic::transport::server::TcpConnectInfo;
+use tokio_util::either::Either;
 
 use super::EtcdApi;
 use super::arriving::ReadOn;
 use super::authority::Lenient;
 use super::connection::{Connection, MAX_STREAMS};
-use super::door::{Arrival, Door, Line, OpenDoor};
+use super::door::{Arrival, Door, OpenDoor, Socket};
+use super::envelope::Envelope;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
+use crate::edge::client::Client;
 use crate::edge::descriptors::{Connections, Party, Shares};
-use crate::edge::sockets::{self, Client};
+use crate::edge::sockets;
 use crate::edge::stall::STALL;
 
 /// The bytes that open every HTTP/2 connection.
@@ -253,13 +254,6 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-/// A connection after its handshake.
-struct Met {
-    stream: Line,
-    client: Client,
-    info: TcpConnectInfo,
-}
-
 /// The bounds of a connection.
 #[derive(Debug, Clone, Copy)]
 struct Terms {
@@ -269,39 +263,31 @@ struct Terms {
 }
 
 /// Shakes hands with a client, if TLS is spoken; `None` if nothing comes of it before the server stops.
-async fn meet(arrival: Arrival, acceptor: &Acceptor, mut phase: watch::Receiver<Phase>) -> Option<Met> {
-    let (stream, remote) = match arrival {
-        Arrival::Port(stream, remote) => (stream, remote),
-        Arrival::Socket(stream) => {
-            let info = TcpConnectInfo { local_addr: None, remote_addr: None };
-            return Some(Met { stream: Line::Socket(stream), client: Client::default(), info });
-        }
+async fn meet(
+    arrival: Arrival,
+    acceptor: &Acceptor,
+    mut phase: watch::Receiver<Phase>,
+) -> Option<(Socket, Client)> {
+    let stream = match arrival {
+        Either::Left(stream) => stream,
+        Either::Right(stream) => return Some((Either::Right(stream), Client::default())),
     };
-    // It only makes small messages slower.
-    let _ = stream.set_nodelay(true);
-    sockets::keep_alive(stream.as_fd());
-    let info = TcpConnectInfo { local_addr: stream.local_addr().ok(), remote_addr: Some(remote) };
     tokio::select! {
         biased;
-        accepted = acceptor.accept(stream) => {
-            let Accepted { stream, names, .. } = accepted?;
-            let client = Client { names, speaks_tls: stream.is_encrypted() };
-            Some(Met { stream: Line::Port(stream), client, info })
-        }
+        met = sockets::meet(stream, acceptor) => met.map(|(accepted, client)| (Either::Left(accepted.stream), client)),
         // Nobody waits for handshakes then; nor is the sender dropped before this task was aborted.
         _ = phase.wait_for(|phase| *phase != Phase::Serving) => None,
     }
 }
 
 async fn connection(
-    met: Met,
+    (stream, client): (Socket, Client),
     api: EtcdApi,
     builder: Arc<Builder<TokioExecutor>>,
     terms: Terms,
     mut phase: watch::Receiver<Phase>,
 ) {
-    let Met { stream, client, info } = met;
-    let remote = info.remote_addr;
+    let remote = client.addr;
     let shared = Connection::default();
     let received = Arc::new(AtomicUsize::new(0));
     let traffic = Arc::clone(api.traffic());
@@ -309,9 +295,7 @@ async fn connection(
     let stream = Gathering::new(Counted { stream, lenient, received: Arc::clone(&received), traffic });
     let (upgrade, own) = (Upgrade::default(), api.clone());
     let service = service_fn(|mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(info.clone());
-        request.extensions_mut().insert(shared.clone());
-        request.extensions_mut().insert(client.clone());
+        request.extensions_mut().insert(Envelope::new(client.clone(), Some(shared.clone())));
         // No preface is needed any more.
         received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
         if terms.only_probes {
@@ -370,7 +354,7 @@ async fn connection(
 
 /// A socket that counts what it carries.
 struct Counted {
-    stream: Line,
+    stream: Socket,
     lenient: Lenient,
     received: Arc<AtomicUsize>,
     traffic: Arc<Traffic>,

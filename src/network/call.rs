@@ -30,7 +30,6 @@ use crate::config::ConsoleMode;
 use crate::edge::bound::Bound;
 use crate::edge::gate::Api;
 use crate::edge::inflight::Held;
-use crate::edge::origins::ReadsOnly;
 use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 use crate::error::Error;
@@ -100,13 +99,8 @@ impl FromRequest for Call {
         let authorization = request.headers().get(header::AUTHORIZATION);
         let credentials =
             authorization.map(|value| Credentials::of_authorization(value.to_str().unwrap_or_default()));
-        let mut credentials = credentials.unwrap_or_default();
-        if let Some(connection) = request.conn_data::<Rc<Connection>>() {
-            credentials.names = Arc::clone(&connection.client().names);
-            credentials.by_tls = connection.client().speaks_tls;
-        }
-        credentials.from = request.peer_addr().map(|addr| addr.ip());
-        credentials.reads_only = request.extensions().contains::<ReadsOnly>();
+        let credentials =
+            Credentials { client: Connection::of(request).client(), ..credentials.unwrap_or_default() };
         let visit = shared.service.gate.visits.as_ref().map(|visits| {
             let visit = traffic::visit(visits, request);
             request.extensions_mut().insert(Arc::clone(&visit));

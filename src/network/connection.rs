@@ -24,8 +24,9 @@ use rustix::net::Shutdown;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::edge::client::Client;
 use crate::edge::descriptors::{ConnectionPermit, Connections, Party};
-use crate::edge::sockets::{self, Client};
+use crate::edge::sockets;
 
 /// How often a worker looks at its connections.
 const TURN: Duration = Duration::from_secs(1);
@@ -55,6 +56,8 @@ pub(super) struct Connection {
     /// `None` once Actix has let go of it.
     stream: RefCell<Option<Stream<TcpStream>>>,
     client: Client,
+    /// Whether the request that is being answered is of a page that may only read.
+    pub(super) reads_only: Cell<bool>,
     is_for_clients: bool,
     is_for_peers: bool,
     place: RefCell<Option<ConnectionPermit>>,
@@ -83,9 +86,9 @@ impl Connection {
         }
     }
 
-    /// Its client, as it has come.
-    pub(super) fn client(&self) -> &Client {
-        &self.client
+    /// The client of the request that is being answered.
+    pub(super) fn client(&self) -> Client {
+        Client { reads_only: self.reads_only.get(), ..self.client.clone() }
     }
 
     /// Whether clients may send their requests on it.
@@ -203,12 +206,12 @@ impl AsyncWrite for Socket {
 /// The body of an answer, with which its connection's request ends.
 pub(super) struct ResponseBody {
     body: BoxBody,
-    connection: Option<Rc<Connection>>,
+    connection: Rc<Connection>,
 }
 
 impl ResponseBody {
     /// An answer on `connection`.
-    pub(super) fn new(body: BoxBody, connection: Option<Rc<Connection>>) -> Self {
+    pub(super) fn new(body: BoxBody, connection: Rc<Connection>) -> Self {
         Self { body, connection }
     }
 }
@@ -230,9 +233,7 @@ impl MessageBody for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        if let Some(connection) = &self.connection {
-            connection.enter(Phase::Idle);
-        }
+        self.connection.enter(Phase::Idle);
     }
 }
 
@@ -278,14 +279,11 @@ impl Worker {
             self.places.refuse();
             return None;
         };
-        // It only makes small messages slower.
-        let _ = stream.set_nodelay(true);
-        sockets::keep_alive(stream.as_fd());
-        let addr = stream.peer_addr().ok();
-        let accepted = self.acceptor.accept(stream).await?;
-        let Accepted { stream, names, is_for_clients, is_for_peers } = accepted;
+        let (accepted, client) = sockets::meet(stream, &self.acceptor).await?;
+        let (Accepted { stream, is_for_clients, is_for_peers, .. }, addr) = (accepted, client.addr);
         let connection = Rc::new(Connection {
-            client: Client { names, speaks_tls: stream.is_encrypted() },
+            client,
+            reads_only: Cell::new(false),
             stream: RefCell::new(Some(stream)),
             is_for_clients,
             is_for_peers,

@@ -7,12 +7,11 @@
 //! with TLS, members and clients are each kept to their own paths here.
 
 use std::borrow::Cow;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix_http::body::BoxBody;
-use actix_http::{ConnectionType, HttpMessage as _, Request, Response};
+use actix_http::{ConnectionType, Request, Response};
 use actix_web::ResponseError as _;
 use actix_web::dev::Url;
 use actix_web::http::StatusCode;
@@ -22,7 +21,7 @@ use super::connection::Connection;
 use super::error::Failure;
 use crate::config::ConsoleMode;
 use crate::edge::descriptors::Party;
-use crate::edge::origins::{Allowed, CONSOLE, Header, Origin, Origins, ReadsOnly, refuse_pages};
+use crate::edge::origins::{Allowed, CONSOLE, Header, Origin, Origins, refuse_pages};
 use crate::error::Error;
 use crate::service::peers::PATHS;
 
@@ -36,13 +35,13 @@ pub(super) struct Entrance {
     pub(super) party: Party,
     /// The web pages that may call.
     pub(super) origins: Arc<Origins>,
-    /// The things that pages of nodes may do.
+    /// The rights of pages that nodes serve.
     pub(super) console: ConsoleMode,
 }
 
-/// The things that the answer to a request needs besides.
+/// The headers that the answer to a request needs besides.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(super) struct Extras {
     headers: Vec<Header>,
     /// True if the connection ends with it.
     is_last: bool,
@@ -50,7 +49,7 @@ pub(super) struct Admission {
     is_the_consoles: bool,
 }
 
-impl Admission {
+impl Extras {
     /// Adds them to the head of the answer.
     pub(super) fn complete<B>(self, response: &mut Response<B>) {
         if self.is_last {
@@ -77,16 +76,14 @@ impl Entrance {
     pub(super) fn admit(
         &self,
         request: &Request,
-        connection: Option<&Rc<Connection>>,
-    ) -> Result<Admission, Response<BoxBody>> {
+        connection: &Connection,
+    ) -> Result<Extras, Response<BoxBody>> {
         let path = routed_path(request);
         let is_for_peers = self.party == Party::Peer || PATHS.contains(&&*path);
-        if let Some(connection) = connection {
-            check_handshake(connection, is_for_peers)?;
-        }
-        let guest = connection.filter(|connection| !is_for_peers && connection.is_a_guests());
+        check_handshake(connection, is_for_peers)?;
+        let is_a_guests = !is_for_peers && connection.is_a_guests();
         // A node that is full is alive, and must not be restarted for it.
-        if let Some(connection) = guest.filter(|_| path != "/health") {
+        if is_a_guests && path != "/health" {
             return Err(refuse_guest(connection));
         }
         let header = |name: &'static str| request.head().headers().get(name).map(HeaderValue::as_bytes);
@@ -100,14 +97,13 @@ impl Entrance {
         match judged {
             Ok(Origin::Foreign(allowed)) if allowed.is_question => Err(answer(allowed)),
             Ok(origin) => {
-                if self.console != ConsoleMode::Full && (is_the_consoles || origin.is_a_nodes()) {
-                    request.extensions_mut().insert(ReadsOnly);
-                }
+                let is_a_page = is_the_consoles || origin.is_a_nodes();
+                connection.reads_only.set(is_a_page && self.console != ConsoleMode::Full);
                 let headers = match origin {
                     Origin::Program | Origin::Own => Vec::new(),
                     Origin::Foreign(allowed) => allowed.headers(),
                 };
-                Ok(Admission { headers, is_last: guest.is_some(), is_the_consoles })
+                Ok(Extras { headers, is_last: is_a_guests, is_the_consoles })
             }
             Err(refusal) => Err(Failure::from(refusal).error_response().into()),
         }
@@ -144,7 +140,7 @@ fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Re
 
 fn answer(allowed: Allowed) -> Response<BoxBody> {
     let mut response = Response::with_body(StatusCode::NO_CONTENT, BoxBody::new(()));
-    Admission { headers: allowed.headers(), ..Admission::default() }.complete(&mut response);
+    Extras { headers: allowed.headers(), ..Extras::default() }.complete(&mut response);
     response
 }
 

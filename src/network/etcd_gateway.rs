@@ -5,13 +5,12 @@
 
 use std::io;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::http::StatusCode;
 use actix_web::web::{self, Payload};
-use actix_web::{HttpMessage as _, HttpRequest, HttpResponse};
+use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyDataStream, BodyExt as _, StreamBody};
@@ -21,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::connection::Connection;
 use super::{paced, pieces};
-use crate::edge::origins::ReadsOnly;
+use crate::edge::client::Client;
 use crate::edge::stall::STALL;
 
 /// The paths under which the calls are mounted: their own, and those of etcd 3.3.
@@ -38,7 +37,7 @@ pub type EtcdAnswer = Pin<Box<dyn Future<Output = Response<EtcdBody>> + Send>>;
 
 /// Answers calls in etcd's JSON form. It is polled on the worker's thread, and its answer is read no
 /// faster than the client reads.
-pub type EtcdCalls = Arc<dyn Fn(Request<EtcdBody>) -> EtcdAnswer + Send + Sync>;
+pub type EtcdCalls = Arc<dyn Fn(Client, Request<EtcdBody>) -> EtcdAnswer + Send + Sync>;
 
 /// Registers the calls with each worker.
 pub fn routes(calls: EtcdCalls) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
@@ -65,7 +64,7 @@ async fn call(calls: EtcdCalls, stall: Duration, request: HttpRequest, payload: 
     let Some(call) = unpack(&request, payload) else {
         return HttpResponse::BadRequest().finish();
     };
-    let (head, body) = calls(call).await.into_parts();
+    let (head, body) = calls(Connection::of(&request).client(), call).await.into_parts();
     let status = StatusCode::from_u16(head.status.as_u16()).expect("both take the same codes");
     let mut response = HttpResponse::build(status);
     for (name, value) in &head.headers {
@@ -87,15 +86,6 @@ fn unpack(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> 
     for (name, value) in request.headers() {
         let name = hyper::header::HeaderName::from_bytes(name.as_str().as_bytes()).ok()?;
         headers.append(name, hyper::header::HeaderValue::from_bytes(value.as_bytes()).ok()?);
-    }
-    if let Some(peer) = request.peer_addr() {
-        call.extensions_mut().insert(peer);
-    }
-    if let Some(connection) = request.conn_data::<Rc<Connection>>() {
-        call.extensions_mut().insert(connection.client().clone());
-    }
-    if request.extensions().contains::<ReadsOnly>() {
-        call.extensions_mut().insert(ReadsOnly);
     }
     Some(call)
 }

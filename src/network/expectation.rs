@@ -5,16 +5,14 @@
 //! reads the body; an answer that comes before that is sent instead.
 
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use actix_http::body::BoxBody;
 use actix_http::error::PayloadError;
 use actix_http::{BoxedPayloadStream, HttpMessage as _, Payload, Request, Response};
-use actix_service::Service;
 use bytes::Bytes;
 use futures_util::Stream;
-use futures_util::future::{Either, LocalBoxFuture};
+use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
 
 use super::connection::ResponseBody;
@@ -24,21 +22,23 @@ type Answering = LocalBoxFuture<'static, Result<Response<ResponseBody>, actix_we
 /// Stands in for a request whose handler is at work already and waits for the body.
 struct Begun(Answering);
 
-/// Hands a request that waits for a sign to `app`; gives what stands for it once the client is to
-/// be told to go on.
+/// Hands a request that waits for a sign to `answer`. Gives what stands for it once the client is to be told
+/// to go on: a request without a connection, for [`resume`].
 ///
 /// # Errors
 /// The answer, if it comes without the body.
-pub(super) async fn expect<S>(app: Rc<S>, mut request: Request) -> Result<Request, Response<BoxBody>>
+pub(super) async fn expect<F>(
+    mut request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Result<Request, Response<BoxBody>>
 where
-    S: Service<Request, Response = Response<ResponseBody>, Error = actix_web::Error>,
-    S::Future: 'static,
+    F: Future<Output = Result<Response<ResponseBody>, actix_web::Error>> + 'static,
 {
     let (wanted, asked) = oneshot::channel();
     let body = Awaited { body: request.take_payload(), wanted: Some(wanted) };
     let body: BoxedPayloadStream = Box::pin(body);
     let (request, _) = request.replace_payload(Payload::Stream { payload: body });
-    let mut answer: Answering = Box::pin(app.call(request));
+    let mut answer: Answering = Box::pin(answer(request));
     tokio::select! {
         biased;
         answer = &mut answer => Err(match answer {
@@ -53,16 +53,10 @@ where
     }
 }
 
-/// Answers a request, or goes on with one that [`expect`] has begun.
-pub(super) fn answer<S>(app: &S, request: Request) -> Either<S::Future, Answering>
-where
-    S: Service<Request, Response = Response<ResponseBody>, Error = actix_web::Error>,
-{
-    let begun = request.extensions_mut().remove::<Begun>();
-    match begun {
-        None => Either::Left(app.call(request)),
-        Some(Begun(answer)) => Either::Right(answer),
-    }
+/// Goes on with the request that [`expect`] has begun, and for which `begun` stands.
+pub(super) fn resume(begun: &Request) -> Answering {
+    let Begun(answer) = begun.extensions_mut().remove().expect("all other requests have a connection");
+    answer
 }
 
 /// A body that says when it is first read.

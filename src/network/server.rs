@@ -22,6 +22,7 @@ use actix_service::{
 };
 use actix_web::dev::AppConfig;
 use actix_web::{App, rt, web};
+use futures_util::future::Either;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use kvorum_tls::Acceptor;
 use tokio::net::TcpStream;
@@ -75,7 +76,7 @@ pub struct HttpOptions {
     pub connections: Arc<Connections>,
     /// The web pages that may call.
     pub origins: Arc<Origins>,
-    /// The things that pages of nodes may do.
+    /// The rights of pages that nodes serve.
     pub console: ConsoleMode,
     /// Meets those who connect, with TLS or without.
     pub acceptor: Arc<Acceptor>,
@@ -275,40 +276,36 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
     let app = App::new().app_data(stopping.clone()).configure(routes);
     let app = map_config(app, |()| AppConfig::default());
     let app = apply_fn_factory(app, move |request: Request, app: &_| {
-        let connection = request.conn_data::<Rc<Connection>>().cloned();
-        if let Some(connection) = &connection {
-            connection.begin();
-        }
-        let admitted = entrance.admit(&request, connection.as_ref());
-        let answer = admitted.map(|admission| (admission, app.call(request)));
-        async move {
+        let Some(connection) = request.conn_data::<Rc<Connection>>().cloned() else {
+            return Either::Right(expectation::resume(&request));
+        };
+        connection.begin();
+        let admitted = entrance.admit(&request, &connection);
+        let answer = admitted.map(|extras| (extras, app.call(request)));
+        Either::Left(async move {
             let response = match answer {
-                Ok((admission, answer)) => {
+                Ok((extras, answer)) => {
                     let mut response = Response::from(answer.await?);
-                    admission.complete(&mut response);
+                    extras.complete(&mut response);
                     response
                 }
                 Err(refusal) => refusal,
             };
-            Ok::<_, actix_web::Error>(response.map_body(|_, body| ResponseBody::new(body, connection)))
-        }
+            Ok(response.map_body(|_, body| ResponseBody::new(body, connection)))
+        })
     });
     // Both who answers and who sees to expectations has it.
     let app = app.new_service(()).map_ok(Rc::new).boxed_local().shared();
     let also = app.clone();
-    let answers = fn_factory(move || {
-        let app = app.clone();
-        async move {
-            let app = app.await?;
-            Ok::<_, ()>((move |request| expectation::answer(&*app, request)).into_service())
-        }
-    });
+    let answers = fn_factory(move || app.clone());
     let expectations = fn_factory(move || {
-        let app = also.clone();
-        async move {
-            let app = app.await?;
-            Ok::<_, ()>((move |request| expectation::expect(Rc::clone(&app), request)).into_service())
-        }
+        also.clone().map_ok(|app| {
+            let expect = move |request| {
+                let app = Rc::clone(&app);
+                expectation::expect(request, move |request| app.call(request))
+            };
+            expect.into_service()
+        })
     });
     let stops = stopping.clone();
     let http = HttpService::build()

@@ -52,6 +52,7 @@ use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::edge::bound::Bound;
+use crate::edge::client::Client;
 use crate::edge::gate::{Asker, CallPermit};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::edge::visits::Visit;
@@ -136,7 +137,7 @@ impl Shown {
         secrets: impl IntoIterator<Item = &'a str>,
         signed: Option<&SignedTokens>,
     ) -> Option<Self> {
-        let Credentials { token, login, names, by_tls: _, from: _, reads_only: _ } = credentials;
+        let Credentials { token, login, client: Client { names, .. } } = credentials;
         if token.is_none() && login.is_none() && names.is_empty() {
             return None;
         }
@@ -167,16 +168,17 @@ impl Service {
     pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
         let secrets = [self.node.secret(), self.logins.operator_token.get().map(String::as_str)];
         let signed = self.logins.signed_tokens.as_ref();
-        let Credentials { by_tls, from, reads_only, .. } = credentials;
+        let Client { addr, speaks_tls: by_tls, reads_only, names: _ } = credentials.client;
+        let asker = credentials.client.holder().into();
         let shown = Shown::of(credentials, secrets.into_iter().flatten(), signed);
         Caller {
             service: Arc::clone(self),
-            asker: from.map(Holder::at).unwrap_or_default().into(),
+            asker,
             patience: self.node.patience(),
             shown: shown.map(Arc::new),
             visit: None,
             by_tls,
-            from,
+            from: addr.map(|addr| addr.ip()),
             reads_only,
             stays: None,
             goes_on: false,

@@ -1,30 +1,23 @@
 //! The credentials of a client, as they come with its calls.
 
 use std::fmt;
-use std::net::IpAddr;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-/// The things that a client shows to say who it is.
+use crate::edge::client::Client;
+
+/// The proofs by which a client says who it is.
 #[derive(Clone, Default)]
 pub struct Credentials {
     /// The token of a login, or the cluster's secret.
     pub token: Option<String>,
     /// A name and a password.
     pub login: Option<(String, String)>,
-    /// The names in the certificate of the client's connection, if it had to show one: the common
-    /// name first, then URIs.
-    pub names: Arc<[String]>,
-    /// Whether the client has come by TLS, and so is to be told addresses at which others speak it.
-    pub by_tls: bool,
-    /// The address that it calls from, by which callers are told apart who are nobody's.
-    pub from: Option<IpAddr>,
-    /// Whether they come from a web page that may only read, whatever its user may do.
-    pub reads_only: bool,
+    /// The client that shows them.
+    pub client: Client,
 }
 
 impl Credentials {
@@ -47,7 +40,7 @@ impl Credentials {
 impl fmt::Debug for Credentials {
     /// Says what there is, and nothing of it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { token, login, names, by_tls: _, from: _, reads_only: _ } = self;
+        let Self { token, login, client: Client { names, .. } } = self;
         write!(
             f,
             "Credentials {{ token: {}, login: {}, names: {names:?} }}",

@@ -18,10 +18,11 @@ mod server {
     pub mod raft_types;
 }
 
-/// The bounds that errors name, and the count of bytes in flight, which outcomes carry.
+/// The bounds that errors name, the client of credentials, and the count of bytes in flight, which outcomes carry.
 #[path = "../../../src/edge"]
 pub mod edge {
     pub mod bound;
+    pub mod client;
     pub mod inflight;
 }
 

@@ -10,11 +10,11 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|value: &str| {
     let credentials = Credentials::of_authorization(value);
     let shown = format!("{credentials:?}");
-    let Credentials { token, login, names, by_tls: _, from: _, reads_only } = credentials;
+    let Credentials { token, login, client } = credentials;
     let has = (token.is_some(), login.is_some());
     assert_eq!(shown, format!("Credentials {{ token: {}, login: {}, names: [] }}", has.0, has.1));
     assert!(
-        names.is_empty() && !reads_only && has.0 != has.1,
+        client.names.is_empty() && !client.reads_only && has.0 != has.1,
         "one of the two, and nothing else, comes in a header"
     );
 

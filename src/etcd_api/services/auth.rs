@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 use super::Context;
 use super::status::allowed;
 use crate::access::{AccessChange, Grant, ROOT, Right};
-use crate::edge::visits::Visit;
 use crate::error::Error;
+use crate::etcd_api::envelope::Envelope;
 use crate::keyspace::KeyRange;
 
 pub(super) struct AuthService {
@@ -92,7 +92,7 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        if let Some(visit) = request.extensions().get::<Arc<Visit>>() {
+        if let Some(visit) = &Envelope::of(request.extensions()).visit {
             visit.note_login(&request.get_ref().name);
         }
         let pb::AuthenticateRequest { name, password } = request.into_inner();

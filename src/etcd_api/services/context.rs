@@ -5,10 +5,8 @@ use std::sync::Arc;
 use kvorum_etcd_proto::etcdserverpb::ResponseHeader;
 use tokio::runtime::Handle;
 use tonic::Request;
-use tonic::transport::server::TcpConnectInfo;
 
-use crate::edge::origins::ReadsOnly;
-use crate::edge::sockets::Client;
+use crate::etcd_api::envelope::Envelope;
 use crate::etcd_api::interceptor::deadline;
 use crate::service::{Caller, Credentials, Service};
 
@@ -29,18 +27,10 @@ impl Context {
     pub(super) fn caller<T>(&self, request: &Request<T>) -> Caller {
         // One that can't be read is a wrong one, and not none.
         let given = |name: &str| request.metadata().get(name).map(|value| value.to_str().unwrap_or_default());
-        let mut credentials = match (given("authorization"), given("token")) {
-            (Some(value), _) | (None, Some(value)) => Credentials::of_authorization(value),
-            (None, None) => Credentials::default(),
-        };
-        if let Some(Client { names, speaks_tls }) = request.extensions().get() {
-            (credentials.names, credentials.by_tls) = (Arc::clone(names), *speaks_tls);
-        }
-        let info: Option<&TcpConnectInfo> = request.extensions().get();
-        credentials.from = info.and_then(|info| info.remote_addr).map(|addr| addr.ip());
-        credentials.reads_only = request.extensions().get::<ReadsOnly>().is_some();
-        let visit = self.service.gate.visits.as_ref().and_then(|_| request.extensions().get().cloned());
-        self.service.caller(credentials).during(visit).staying(deadline(request.metadata().as_ref()))
+        let shown = given("authorization").or_else(|| given("token")).map(Credentials::of_authorization);
+        let Envelope { client, visit, .. } = Envelope::of(request.extensions());
+        let credentials = Credentials { client: client.clone(), ..shown.unwrap_or_default() };
+        self.service.caller(credentials).during(visit.clone()).staying(deadline(request.metadata().as_ref()))
     }
 
     /// The layer that carries requests out, for what is no caller's.

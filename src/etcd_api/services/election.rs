@@ -14,8 +14,8 @@ use super::turn::{self, Contender, RETRY};
 use super::{Context, convert, leader, status};
 use crate::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
 use crate::error::Error;
+use crate::etcd_api::envelope::Envelope;
 use crate::etcd_api::interceptor::demands_leader;
-use crate::etcd_api::waiting::Waiting;
 use crate::keyspace::{KeyRange, KeyValue};
 use crate::service::{Caller, Consistency, NotWatched, Watches};
 use crate::watch::{WatchEvent, WatchMessage, WatchRequest};
@@ -56,7 +56,7 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let waiting = request.extensions().get::<Waiting>().cloned();
+        let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
         let contender = Contender { name: name.clone(), lease, value, lost: "election: session is expired" };

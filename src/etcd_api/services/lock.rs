@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use super::turn::{self, Contender};
 use super::{Context, status};
 use crate::command::{Command, Write};
-use crate::etcd_api::waiting::Waiting;
+use crate::etcd_api::envelope::Envelope;
 
 pub(super) struct LockService {
     context: Arc<Context>,
@@ -25,7 +25,7 @@ impl LockService {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
-        let waiting = request.extensions().get::<Waiting>().cloned();
+        let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
         let contender = Contender { name, lease, value: Bytes::new(), lost: "mutex: session is expired" };

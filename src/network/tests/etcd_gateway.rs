@@ -21,7 +21,8 @@ use crate::network::{HttpServer, bind, start_peer};
 const STALL: Duration = Duration::from_millis(100);
 
 fn serve(answer: impl Fn(Request<EtcdBody>) -> Response<EtcdBody> + Send + Sync + 'static) -> HttpServer {
-    let calls: EtcdCalls = Arc::new(move |request| {
+    let calls: EtcdCalls = Arc::new(move |client, mut request| {
+        request.extensions_mut().insert(client);
         let response = answer(request);
         Box::pin(async move { response })
     });
@@ -46,7 +47,7 @@ fn heads_are_carried_both_ways() {
             request.method(),
             request.uri(),
             request.headers().get("authorization"),
-            request.extensions().get::<std::net::SocketAddr>().is_some()
+            request.extensions().get::<crate::edge::client::Client>().unwrap().addr.is_some()
         );
         let mut response = Response::new(whole(said));
         *response.status_mut() = hyper::StatusCode::IM_A_TEAPOT;

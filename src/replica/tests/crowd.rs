@@ -8,12 +8,16 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::command::Outcome;
 use crate::config::{CallKind, RateLimit};
+use crate::edge::client::Client;
 use crate::service::{Caller, Credentials};
 
 /// Somebody who calls from 10.0.0.`last`.
 fn from(node: &Node, last: u8) -> Caller {
     let from = Some(IpAddr::from([10, 0, 0, last]));
-    node.replica.service.caller(Credentials { from, ..Credentials::default() })
+    node.replica.service.caller(Credentials {
+        client: Client { addr: from.map(|ip: std::net::IpAddr| (ip, 50_000).into()), ..Client::default() },
+        ..Credentials::default()
+    })
 }
 
 /// Lets Raft stand still until the answer is dropped: no write has an outcome meanwhile.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::*;
 use crate::access::{AccessChange, AccessRefusal, Grant, MONITORING, ROOT, Right};
+use crate::edge::client::Client;
 use crate::service::{Caller, Credentials, NotWatched};
 use crate::watch::WatchRequest;
 
@@ -46,7 +47,11 @@ fn with_token(node: &Node, token: &str) -> Caller {
 fn with_names(node: &Node, names: &[&str], token: Option<&str>) -> Caller {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     let token = token.map(str::to_owned);
-    node.replica.service.caller(Credentials { token, names, ..Credentials::default() })
+    node.replica.service.caller(Credentials {
+        token,
+        login: None,
+        client: Client { names, ..Client::default() },
+    })
 }
 
 /// The options for signed tokens, whose key is in a file in `dir`.

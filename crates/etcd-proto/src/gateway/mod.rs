@@ -9,10 +9,9 @@
 //! the call.
 
 use std::convert::Infallible;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,15 +50,16 @@ pub struct GatewayLimits {
 }
 
 /// Is told how many bytes there are of a stream's request that has not arrived whole, and may refuse
-/// them; an extension of the call.
+/// them.
 #[derive(Clone)]
 pub struct Unfinished(pub Arc<dyn Fn(usize) -> Result<(), Status> + Send + Sync>);
 
 /// Takes calls in JSON and makes them gRPC calls of `S`. Cheap to clone if `S` is.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Gateway<S> {
     calls: S,
     limits: GatewayLimits,
+    unfinished: Option<Unfinished>,
 }
 
 impl<S> Gateway<S>
@@ -68,7 +68,13 @@ where
 {
     /// A gateway to `calls`.
     pub fn new(calls: S, limits: GatewayLimits) -> Self {
-        Self { calls, limits }
+        Self { calls, limits, unfinished: None }
+    }
+
+    /// The same gateway, which tells `unfinished` of the requests of a stream as they arrive.
+    #[must_use]
+    pub fn counting(self, unfinished: Unfinished) -> Self {
+        Self { unfinished: Some(unfinished), ..self }
     }
 
     /// Answers one call; errors are answers too.
@@ -87,7 +93,6 @@ where
         if head.method != http::Method::POST {
             return answer::failed(&Status::unimplemented("Method Not Allowed"));
         }
-        let unfinished = head.extensions.get().cloned();
         let call = |body| {
             let mut call = Request::new(body);
             *call.method_mut() = http::Method::POST;
@@ -99,7 +104,7 @@ where
         };
         if method.client_streaming {
             let (failing, failed) = oneshot::channel();
-            let documents = Documents::new(self.limits.max_streamed_bytes, unfinished);
+            let documents = Documents::new(self.limits.max_streamed_bytes, self.unfinished.take());
             let requests = requests(body, method, documents, failing);
             self.stream(method, call(Body::new(StreamBody::new(requests))), Some(failed)).await
         } else {
@@ -172,28 +177,6 @@ where
         let Ok(()) = poll_fn(|context| self.calls.poll_ready(context)).await;
         let Ok(response) = self.calls.call(call).await;
         response
-    }
-}
-
-impl<S, B> Service<Request<B>> for Gateway<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<tonic::codegen::StdError>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // Each call waits for a clone of its own.
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let gateway = self.clone();
-        Box::pin(async move { Ok(gateway.answer(request).await) })
     }
 }
 

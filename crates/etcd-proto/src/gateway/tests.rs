@@ -416,11 +416,3 @@ async fn a_body_that_breaks_off_ends_its_stream() {
     let last = line(&mut answers).await;
     assert_eq!((&last["error"]["code"], &last["error"]["http_code"]), (&json!(1), &json!(499)));
 }
-
-#[tokio::test]
-async fn the_gateway_is_a_service_too() {
-    let mut gateway = gateway();
-    poll_fn(|context| Service::<Request<Full<Bytes>>>::poll_ready(&mut gateway, context)).await.unwrap();
-    let Ok(response) = Service::call(&mut gateway, post("/v3/kv/put", "{}")).await;
-    assert_eq!(response.status(), StatusCode::OK);
-}

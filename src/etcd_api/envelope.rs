@@ -1,0 +1,40 @@
+//! The envelope of a call: all that travels with it from its connection to its service.
+//!
+//! tonic carries nothing to a service but headers and a bag of extensions. The envelope is the only one that
+//! Kvorum puts in, so that the compiler sees to it that no part is forgotten.
+
+use std::sync::Arc;
+
+use hyper::http::Extensions;
+
+use super::connection::Connection;
+use super::waiting::Waiting;
+use crate::edge::client::Client;
+use crate::edge::inflight::AnswerBytes;
+use crate::edge::visits::Visit;
+
+/// The server fills in the first two fields, the interceptor the others.
+#[derive(Clone)]
+pub(super) struct Envelope {
+    pub(super) client: Client,
+    /// `None` if the HTTP front carries the call, which bounds its connections itself.
+    pub(super) connection: Option<Connection>,
+    /// Takes note of the call, where users have limits or an access log is kept.
+    pub(super) visit: Option<Arc<Visit>>,
+    /// `None` unless the call may wait for others.
+    pub(super) waiting: Option<Waiting>,
+    /// Counts the head for as long as it exists, if it is long.
+    pub(super) head: AnswerBytes,
+}
+
+impl Envelope {
+    /// The envelope of a call that has just come.
+    pub(super) fn new(client: Client, connection: Option<Connection>) -> Self {
+        Self { client, connection, visit: None, waiting: None, head: AnswerBytes::default() }
+    }
+
+    /// The envelope among the `extensions` of a call.
+    pub(super) fn of(extensions: &Extensions) -> &Self {
+        extensions.get().expect("each way into the API gives a call its envelope")
+    }
+}
