@@ -1,8 +1,11 @@
 //! The edge: all that stands around a call, whichever front it comes through.
 //!
-//! [`descriptors`] bounds connections, [`origins`] says which web pages may call, [`inflight`] bounds the
-//! memory of requests and answers, `gate` keeps callers from each other's load, and [`visits`] has users'
-//! limits and the access log.
+//! In the order in which a call meets them: [`descriptors`] bounds connections, `sockets` sets each up and finds
+//! its [`client`], [`origins`] says which web pages may call, [`tally`] counts the call, and [`visits`] has users'
+//! limits and the access log. The [`gate`] gives it a place out of a [`pool`] and room in memory ([`inflight`]), or
+//! else one of the [`refusals`], which names its [`bound`]. [`stall`] cuts a client off that takes no answer.
+//!
+//! A front adds only what its protocol needs: how a body is read, and how a refusal is written.
 
 #[cfg(not(feature = "simulation"))]
 pub(crate) mod sockets;
@@ -16,4 +19,5 @@ pub mod origins;
 pub mod pool;
 pub mod refusals;
 pub mod stall;
+pub mod tally;
 pub mod visits;

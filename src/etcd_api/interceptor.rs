@@ -10,7 +10,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -18,7 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
 use kvorum_etcd_proto::gateway::{PromptBody, Refusal};
-use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
+use kvorum_etcd_proto::{inflated, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -30,14 +30,14 @@ use super::connection::{Answering, Connection};
 use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
 use super::refusals::{no_leader, stopped, too_many};
-use super::traffic::{Calls, OTHER, Traffic, name_of};
+use super::traffic::{OTHER, Traffic, name_of};
 use super::waiting::{Standing, Waiting};
 use super::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::edge::bound::Bound;
-use crate::edge::client::Client;
 use crate::edge::gate::{Api, Gate};
 use crate::edge::inflight::AnswerBytes;
 use crate::edge::pool::Permit;
+use crate::edge::tally::Passage;
 use crate::edge::visits::{Front, Visit};
 
 /// The simple calls that may wait for what others do.
@@ -49,14 +49,11 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The header by which a call demands a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// A call on its way: counted once, when it has ended, and in flight until then.
+/// A call that has come in: counted when this is dropped, and in flight until then.
 #[derive(Debug)]
-struct Passage {
-    calls: Arc<Calls>,
+struct Ongoing {
+    passage: Passage,
     name: &'static str,
-    begun: Instant,
-    /// How long it took until its answer was made; only a simple call has one answer.
-    took: Option<Duration>,
     /// The place of a simple call among those in flight, or of a stream among those of its connection.
     place: Option<Permit>,
     /// The place of a call that may wait, instead.
@@ -65,7 +62,7 @@ struct Passage {
     visit: Option<Arc<Visit>>,
 }
 
-impl Passage {
+impl Ongoing {
     /// Notes the outcome that headers or trailers tell, if they do.
     fn note(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get(Status::GRPC_STATUS) {
@@ -74,13 +71,14 @@ impl Passage {
     }
 }
 
-impl Drop for Passage {
+impl Drop for Ongoing {
     fn drop(&mut self) {
         // Without an outcome, the caller has gone before there was one.
-        let code = self.code.unwrap_or(Code::Cancelled);
-        self.calls.end(code, self.took.unwrap_or_else(|| self.begun.elapsed()));
+        if let Some(code) = self.code {
+            self.passage.outcome = name_of(code);
+        }
         if let Some(visit) = &self.visit {
-            visit.end(name_of(code));
+            visit.end(self.passage.outcome);
         }
     }
 }
@@ -119,13 +117,6 @@ impl Interceptor {
         let closed = watch::Sender::new(false);
         let shared = Shared { services, gate, traffic, max_message_bytes, body_patience, has_leader, closed };
         Self { shared: Arc::new(shared), is_inner: false }
-    }
-
-    /// A call begins.
-    fn visit(&self, name: &'static str, streams: bool, client: &Client) -> Option<Arc<Visit>> {
-        let visits = self.gate().visits.as_ref()?;
-        let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
-        Some(visits.begin(front, || name.into(), client.addr))
     }
 
     /// The same for a caller that makes other answers of those that it gives.
@@ -193,28 +184,43 @@ impl Interceptor {
         }
     }
 
-    /// Lets a call in that came by `connection`, if that has bounds of its own.
-    fn admit(
-        &self,
-        method: Option<&Method>,
-        streams: bool,
-        connection: Option<&Connection>,
-    ) -> Result<Passage, Status> {
-        let name = method.map_or(OTHER, |method| method.path);
-        let calls = self.traffic().calls(name);
-        calls.begin();
-        let place = if !streams {
-            self.gate().admit(Api::Etcd, "POST", name).map(Some).map_err(|_| too_many(Bound::Requests))
-        } else if *self.shared.closed.borrow() {
-            Err(stopped())
-        } else {
-            connection.map(|connection| connection.last(&self.gate().refusals)).transpose()
-        };
-        let begun = Instant::now();
-        let mut passage =
-            Passage { calls, name, begun, took: None, place: None, standing: None, code: None, visit: None };
-        passage.place = place.inspect_err(|status| passage.code = Some(status.code()))?;
-        Ok(passage)
+    /// Counts a call that begins, and takes note of it where that is done.
+    fn begin(&self, name: &'static str, streams: bool, envelope: &mut Envelope) -> Ongoing {
+        let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
+        let visit = self
+            .gate()
+            .visits
+            .as_ref()
+            .map(|visits| visits.begin(front, || name.into(), envelope.client.addr));
+        envelope.visit.clone_from(&visit);
+        Ongoing { passage: self.traffic().begin(name), name, place: None, standing: None, code: None, visit }
+    }
+
+    /// Gives the call its place: a simple one at the gate, a stream in its connection if that has a bound.
+    fn admit(&self, call: &mut Ongoing, streams: bool, envelope: &mut Envelope) -> Result<(), Status> {
+        let (gate, closed) = (self.gate(), &self.shared.closed);
+        if streams {
+            if *closed.borrow() {
+                return Err(stopped());
+            }
+            call.place =
+                envelope.connection.as_ref().map(|connection| connection.last(&gate.refusals)).transpose()?;
+            return Ok(());
+        }
+        let place = gate.admit(Api::Etcd, "POST", call.name).map_err(|_| too_many(Bound::Requests))?;
+        if !MAY_WAIT.contains(&call.name) {
+            call.place = Some(place);
+            return Ok(());
+        }
+        let standing = call.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
+        envelope.waiting = Some(Waiting {
+            standing: Arc::downgrade(standing),
+            gate: Arc::clone(gate),
+            connection: envelope.connection.clone(),
+            closed: closed.subscribe(),
+            visit: call.visit.clone(),
+        });
+        Ok(())
     }
 }
 
@@ -237,42 +243,22 @@ impl Service<Request<Body>> for Interceptor {
         let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
         let connection = envelope.connection.clone();
         let inflight = self.gate().memory_of(envelope.client.holder());
-        let visit = self.visit(method.map_or(OTHER, |method| method.path), streams, &envelope.client);
-        let mut passage = match self.admit(method, streams, connection.as_ref()) {
-            Ok(passage) => passage,
-            Err(status) => {
-                if let Some(visit) = visit {
-                    visit.end(name_of(status.code()));
-                }
-                return Box::pin(async move { Ok(status.into_http()) });
-            }
-        };
-        envelope.visit.clone_from(&visit);
-        passage.visit = visit;
-        match leader.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(|| too_many(Bound::Memory))) {
+        let mut call = self.begin(method.map_or(OTHER, |method| method.path), streams, envelope);
+        let admitted = self.admit(&mut call, streams, envelope).and(leader);
+        match admitted.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(|| too_many(Bound::Memory)))
+        {
             Ok(head) => envelope.head = head,
             Err(status) => {
-                passage.code = Some(status.code());
+                call.code = Some(status.code());
                 return Box::pin(async move { Ok(status.into_http()) });
             }
-        }
-        if let Some(place) = passage.place.take_if(|_| MAY_WAIT.contains(&passage.name)) {
-            let standing =
-                passage.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
-            envelope.waiting = Some(Waiting {
-                standing: Arc::downgrade(standing),
-                gate: Arc::clone(self.gate()),
-                connection: connection.clone(),
-                closed: self.shared.closed.subscribe(),
-                visit: passage.visit.clone(),
-            });
         }
         let deadline = deadline(request.headers());
         let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
         let bytes = has_one_request.then(|| CallBytes::of(inflight));
         let remade = (self.is_inner && streams).then(|| inflight.hold());
-        let (name, is_inner) = (passage.name, self.is_inner);
+        let (name, is_inner) = (call.name, self.is_inner);
         let is_gzip = take_gzip(request.headers_mut());
         let answer = self.shared.services.call(request.map(|body| match &bytes {
             Some(bytes) => self.arriving(name, body, is_gzip, bytes),
@@ -287,11 +273,13 @@ impl Service<Request<Body>> for Interceptor {
                     .unwrap_or_else(|_| Ok(time_is_up().into_http())),
             };
             let Ok(mut response) = response;
-            passage.took = (!streams).then(|| passage.begun.elapsed());
+            if !streams {
+                call.passage.answered();
+            }
             let counted = response.extensions_mut().remove::<AnswerBytes>().unwrap_or_default();
-            passage.note(response.headers());
+            call.note(response.headers());
             Ok(response.map(|body| {
-                if passage.code.is_some() {
+                if call.code.is_some() {
                     return body;
                 }
                 let body = match remade {
@@ -301,7 +289,7 @@ impl Service<Request<Body>> for Interceptor {
                 let answering = connection.as_ref().filter(|_| !streams).map(Connection::answer);
                 let body = Leaving::new(body, name, bytes.filter(|_| !streams), counted, connection);
                 let body = if is_inner { body.in_one_piece() } else { body };
-                Body::new(Passing { body, passage, ending, answering })
+                Body::new(Passing { body, call, ending, answering })
             }))
         })
     }
@@ -335,7 +323,7 @@ fn time_is_up() -> Status {
 /// The body of an answer, watched for its outcome.
 struct Passing {
     body: Leaving<Body>,
-    passage: Passage,
+    call: Ongoing,
     /// Only streams end before their time.
     ending: Option<Ending>,
     /// Only simple calls are to leave at once.
@@ -350,7 +338,7 @@ impl HttpBody for Passing {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.passage.code.is_some() {
+        if self.call.code.is_some() {
             return Poll::Ready(None);
         }
         if let Some(answering) = &mut self.answering {
@@ -359,7 +347,7 @@ impl HttpBody for Passing {
         if let Some(ending) = &mut self.ending
             && let Poll::Ready(status) = ending.as_mut().poll(context)
         {
-            self.passage.code = Some(status.code());
+            self.call.code = Some(status.code());
             // Cannot fail: the message is plain text, and there is no metadata.
             return Poll::Ready(Some(trailers(&status)));
         }
@@ -367,18 +355,18 @@ impl HttpBody for Passing {
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(trailers) = frame.trailers_ref() {
-                    self.passage.note(trailers);
+                    self.call.note(trailers);
                 }
             }
-            Some(Err(status)) => self.passage.code = Some(status.code()),
-            None => self.passage.code = Some(Code::Ok),
+            Some(Err(status)) => self.call.code = Some(status.code()),
+            None => self.call.code = Some(Code::Ok),
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
         // Only having read to the end tells the outcome.
-        self.passage.code.is_some()
+        self.call.code.is_some()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -416,7 +404,7 @@ pub(super) fn deadline(headers: &HeaderMap) -> Option<Duration> {
 mod tests {
     use http_body_util::Full;
 
-    use super::super::traffic::CallCount;
+    use super::super::traffic::tests::CallCount;
     use super::*;
     use crate::edge::gate::LIVED_BY;
     use crate::edge::inflight::InflightBytes;
@@ -472,18 +460,25 @@ mod tests {
     fn places_are_given_back_and_outcomes_counted_once() {
         let interceptor = interceptor(true);
         let path = "/etcdserverpb.KV/Put";
-        let put = method(path);
-        let one = interceptor.admit(put, false, None).unwrap();
-        let mut two = interceptor.admit(put, false, None).unwrap();
-        let refusal = interceptor.admit(put, false, None).unwrap_err();
+        let admit = |name, streams| {
+            let envelope = &mut Envelope::new(crate::edge::client::Client::default(), None);
+            let mut call = interceptor.begin(name, streams, envelope);
+            interceptor
+                .admit(&mut call, streams, envelope)
+                .inspect_err(|status| call.code = Some(status.code()))?;
+            Ok::<_, Status>(call)
+        };
+        let one = admit(path, false).unwrap();
+        let mut two = admit(path, false).unwrap();
+        let refusal = admit(path, false).unwrap_err();
         assert_eq!(
             (refusal.code(), refusal.message()),
             (Code::ResourceExhausted, "etcdserver: too many requests")
         );
         assert_eq!(refusal.metadata().get("kvorum-bound").unwrap(), "requests");
         let revoke = "/etcdserverpb.Lease/LeaseRevoke";
-        drop(interceptor.admit(method(revoke), false, None).expect("others live by it"));
-        interceptor.admit(None, true, None).unwrap().code = Some(Code::Ok);
+        drop(admit(revoke, false).expect("others live by it"));
+        admit(OTHER, true).unwrap().code = Some(Code::Ok);
         assert_eq!(interceptor.traffic().inflight(), 2);
         two.code = Some(Code::Ok);
         drop((one, two));

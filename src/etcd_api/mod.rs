@@ -65,7 +65,7 @@ use health::{Health, Probe};
 use interceptor::Interceptor;
 use leaving::Leaving;
 pub use server::{GrpcServer, ServerOptions};
-pub use traffic::{CallCount, Traffic};
+pub use traffic::Traffic;
 
 use crate::edge::client::Client;
 use crate::edge::gate::Gate;

@@ -363,7 +363,7 @@ struct Counted {
 impl Counted {
     fn count_sent(&self, written: &Poll<io::Result<usize>>) {
         if let Poll::Ready(Ok(bytes)) = written {
-            self.traffic.sent.fetch_add(*bytes as u64, Ordering::Relaxed);
+            self.traffic.sent.add(*bytes);
         }
     }
 }
@@ -378,7 +378,7 @@ impl AsyncRead for Counted {
         let Self { stream, lenient, .. } = &mut *self;
         let read = lenient.poll_read(stream, context, buffer);
         let bytes = buffer.filled().len() - before;
-        self.traffic.received.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.traffic.received.add(bytes);
         // Once the preface is there, nobody asks any more.
         if self.received.load(Ordering::Relaxed) < PREFACE_BYTES {
             self.received.fetch_add(bytes, Ordering::Relaxed);

@@ -4,7 +4,7 @@
 //! is enforced in one place, in the right order (route, credentials, admission,
 //! body), and every refusal has the documented form.
 
-use std::future::{Future as _, Ready, poll_fn, ready};
+use std::future::{Future as _, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::str::FromStr;
@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use actix_web::HttpRequest;
 use actix_web::dev::Payload;
 use actix_web::http::header;
-use actix_web::{FromRequest, HttpMessage as _, HttpRequest};
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
@@ -24,7 +24,6 @@ use super::error::Failure;
 use super::offload::offload;
 use super::place;
 use super::query::{self, Query};
-use super::traffic;
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
 use crate::edge::bound::Bound;
@@ -85,56 +84,18 @@ pub(super) struct Call {
     pub(super) shared: Rc<Shared>,
     /// Who asks, and through whom all goes that is asked for.
     caller: Caller,
+    /// Takes note of the request, if anybody does.
+    visit: Option<Arc<Visit>>,
     payload: Payload,
-}
-
-impl FromRequest for Call {
-    type Error = Failure;
-    type Future = Ready<Result<Self, Failure>>;
-
-    fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        let shared = request
-            .app_data::<Rc<Shared>>()
-            .expect("the server gives every app the shared state of its worker");
-        let authorization = request.headers().get(header::AUTHORIZATION);
-        let credentials =
-            authorization.map(|value| Credentials::of_authorization(value.to_str().unwrap_or_default()));
-        let credentials =
-            Credentials { client: Connection::of(request).client(), ..credentials.unwrap_or_default() };
-        let visit = shared.service.gate.visits.as_ref().map(|visits| {
-            let visit = traffic::visit(visits, request);
-            request.extensions_mut().insert(Arc::clone(&visit));
-            visit
-        });
-        let caller = shared.service.caller(credentials).during(visit.clone());
-        let patience = request.headers().get(TIMEOUT).map(patience).transpose();
-        let meant = request.headers().get(CLUSTER);
-        let is_meant = meant.map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster));
-        let caller = match is_meant.and(patience) {
-            Ok(None) => caller,
-            Ok(Some(patience)) => caller.within(patience),
-            Err(failure) => {
-                if let Some(visit) = &visit {
-                    visit.end(failure.code());
-                }
-                return ready(Err(failure));
-            }
-        };
-        let (request, shared, payload) = (request.clone(), Rc::clone(shared), payload.take());
-        ready(Ok(Self { request, shared, caller, payload }))
-    }
 }
 
 /// A request that anybody may make, for what the node tells of itself. Only the routes that need no
 /// right take it.
 pub(super) struct OpenCall(Call);
 
-impl FromRequest for OpenCall {
-    type Error = Failure;
-    type Future = Ready<Result<Self, Failure>>;
-
-    fn from_request(request: &HttpRequest, payload: &mut Payload) -> Self::Future {
-        ready(Call::from_request(request, payload).into_inner().map(Self))
+impl From<Call> for OpenCall {
+    fn from(call: Call) -> Self {
+        Self(call)
     }
 }
 
@@ -149,7 +110,7 @@ impl OpenCall {
         &self.0.shared.service
     }
 
-    /// The things that pages of nodes may do.
+    /// The rights of pages that nodes serve.
     pub(super) fn console(&self) -> ConsoleMode {
         self.0.shared.console
     }
@@ -168,13 +129,39 @@ impl OpenCall {
 }
 
 impl Call {
+    /// Finds out who asks, and for how long.
+    ///
+    /// # Errors
+    /// When the call is meant for another cluster, or its time can't be read.
+    pub(super) fn open(
+        request: HttpRequest,
+        payload: Payload,
+        visit: Option<Arc<Visit>>,
+    ) -> Result<Self, Failure> {
+        let shared: &Rc<Shared> =
+            request.app_data().expect("the server gives every app the state of its worker");
+        let (shared, headers) = (Rc::clone(shared), request.headers());
+        let is_meant = headers.get(CLUSTER).map_or(Ok(()), |cluster| check_cluster(&shared.service, cluster));
+        let patience =
+            is_meant.and(headers.get(TIMEOUT).map(patience).transpose()).inspect_err(|failure| {
+                if let Some(visit) = &visit {
+                    visit.end(failure.code());
+                }
+            })?;
+        let shown = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
+        let shown = shown.map(Credentials::of_authorization).unwrap_or_default();
+        let credentials = Credentials { client: Connection::of(&request).client(), ..shown };
+        let caller = shared
+            .service
+            .caller(credentials)
+            .during(visit.clone())
+            .within(patience.unwrap_or(Duration::MAX));
+        Ok(Self { request, shared, caller, visit, payload })
+    }
+
     /// The note that is taken of a request whose answer is a stream. The stream keeps it until it ends.
     pub(super) fn lasting_visit(&self) -> Option<Arc<Visit>> {
-        let visit = self.request.extensions().get::<Arc<Visit>>().cloned();
-        if let Some(visit) = &visit {
-            visit.go_on();
-        }
-        visit
+        self.visit.clone().inspect(|visit| visit.go_on())
     }
 
     /// Who asks.

@@ -23,11 +23,10 @@
 //! 6. Unknown query parameters and fields are refused. A mistyped `prefix` must
 //!    not list the whole store.
 //!
-//! A request runs `entrance` (places, foreign pages) → `server` (routes) → `call` (limits, credentials, body,
-//! query) → a handler in `api`, `kv`, `history`, `txn`, `batch`, `watch`, `leases`,
-//! `alarms`, `quotas`, `compaction`, `backup`, `management`, `load` or `status` → the caller; failures
-//! become answers in `error`. `console` serves files. `openapi` describes all routes, and a test holds it
-//! equal to what `routes` serves.
+//! A request runs `entrance` (places, foreign pages) → `routes` (counting) → `call` (credentials, the gate,
+//! body, query) → a handler in `api`, `kv`, `history`, `txn`, `batch`, `watch`, `leases`, `alarms`, `quotas`,
+//! `compaction`, `backup`, `management`, `load` or `status` → the caller; failures become answers in `error`.
+//! `console` serves files. `openapi` describes all routes, and a test holds it equal to what `routes` serves.
 
 pub mod etcd_gateway;
 pub mod raft;

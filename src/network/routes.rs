@@ -5,23 +5,43 @@
 //! each path, methods that are not in the table are answered with 405 and the
 //! list of those that are.
 
+use std::future::ready;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use actix_web::dev::Payload;
 use actix_web::guard::{self, Guard};
 use actix_web::http::Method;
 use actix_web::web::{self, ServiceConfig};
-use actix_web::{FromRequest, Handler, HttpResponse, Responder, Route};
+use actix_web::{HttpRequest, HttpResponse, ResponseError as _, Route};
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
 
-use super::call::Call;
+use super::call::{Call, OpenCall};
 use super::error::Failure;
-use super::traffic::HttpTraffic;
+use super::traffic::{GONE, HttpTraffic, outcome_of};
 use super::{
     access, alarms, api, backup, batch, compaction, console, history, kv, leases, load, management, openapi,
     quotas, status, txn, watch,
 };
+use crate::edge::visits::{Front, Visit, Visits};
 
 /// The name in figures of the methods and paths that are not in the table.
 const OTHER: &str = "other";
+
+/// Requests over HTTP in the access log.
+const FRONT: Front = Front { name: "http", streams: false };
+
+/// A handler at work.
+trait Handled: Future<Output = Result<HttpResponse, Failure>> + 'static {}
+impl<F: Future<Output = Result<HttpResponse, Failure>> + 'static> Handled for F {}
+
+/// Answers the requests of a route.
+type Answerer = dyn Fn(
+    HttpRequest,
+    Payload,
+    Option<Arc<Visit>>,
+) -> LocalBoxFuture<'static, Result<HttpResponse, Failure>>;
 
 /// How a path is matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,12 +62,14 @@ struct Entry {
 pub(super) struct Table {
     entries: Vec<Entry>,
     traffic: Arc<HttpTraffic>,
+    /// Takes note of each request, if anybody does.
+    visits: Option<Visits>,
 }
 
 impl Table {
     /// Every route but the peers', whose requests count as `traffic`.
-    pub(super) fn new(traffic: &Arc<HttpTraffic>) -> Self {
-        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic) };
+    pub(super) fn new(traffic: &Arc<HttpTraffic>, visits: Option<Visits>) -> Self {
+        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic), visits };
         table.on(Method::POST, "/write", api::write);
         table.on(Method::POST, "/read", api::read);
         table.on(Method::GET, "/v1/kv", kv::list);
@@ -100,46 +122,78 @@ impl Table {
     /// key and no member. The handlers of all others take a [`Call`], which gives nothing but what its caller
     /// may have.
     fn open(&mut self) {
-        self.add(Method::GET, "/health", Matching::Whole, status::health);
-        self.add(Method::GET, "/ready", Matching::Whole, status::ready);
-        self.add(Method::GET, "/version", Matching::Whole, status::version);
-        self.add(Method::GET, "/metrics", Matching::Whole, status::metrics);
-        self.add(Method::GET, "/", Matching::Whole, console::from_top);
-        self.add(Method::GET, "/console", Matching::Whole, console::to_page);
-        self.add(Method::GET, "/console/{file}", Matching::Tail, console::file);
+        self.on_open("/health", Matching::Whole, status::health);
+        self.on_open("/ready", Matching::Whole, status::ready);
+        self.on_open("/version", Matching::Whole, status::version);
+        self.on_open("/metrics", Matching::Whole, status::metrics);
+        self.on_open("/", Matching::Whole, console::from_top);
+        self.on_open("/console", Matching::Whole, console::to_page);
+        self.on_open("/console/{file}", Matching::Tail, console::file);
     }
 
     /// The routes of a listener for peers alone, beside the peers' own.
     pub(super) fn for_peers(traffic: &Arc<HttpTraffic>) -> Self {
-        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic) };
-        table.add(Method::GET, "/health", Matching::Whole, async || status::alive());
+        let mut table = Self { entries: Vec::new(), traffic: Arc::clone(traffic), visits: None };
+        let health =
+            table.counted("GET", "/health", Rc::new(|_, _, _| ready(Ok(status::alive())).boxed_local()));
+        table.insert(Method::GET, "/health", Matching::Whole, health);
         table
     }
 
-    fn on<H>(&mut self, method: Method, path: &'static str, handler: H)
-    where
-        H: Handler<(Call,)>,
-        H::Output: Responder + 'static,
-    {
+    fn on<F: Handled>(&mut self, method: Method, path: &'static str, handler: fn(Call) -> F) {
         self.add(method, path, Matching::Whole, handler);
     }
 
-    fn on_tail<H>(&mut self, method: Method, path: &'static str, handler: H)
-    where
-        H: Handler<(Call,)>,
-        H::Output: Responder + 'static,
-    {
+    fn on_tail<F: Handled>(&mut self, method: Method, path: &'static str, handler: fn(Call) -> F) {
         self.add(method, path, Matching::Tail, handler);
     }
 
-    fn add<H, Args>(&mut self, method: Method, path: &'static str, matching: Matching, handler: H)
-    where
-        H: Handler<Args>,
-        Args: FromRequest + 'static,
-        H::Output: Responder + 'static,
-    {
-        let handler = self.traffic.counted(handler, method.as_str(), path);
-        let route = web::route().guard(method_guard(method.clone())).to(handler);
+    fn on_open<F: Handled>(&mut self, path: &'static str, matching: Matching, handler: fn(OpenCall) -> F) {
+        self.add(Method::GET, path, matching, move |call| handler(call.into()));
+    }
+
+    fn add<F: Handled>(
+        &mut self,
+        method: Method,
+        path: &'static str,
+        matching: Matching,
+        handler: impl Fn(Call) -> F + 'static,
+    ) {
+        // On the heap at once, for Actix moves what it is given several times.
+        let answer = move |request, payload, visit| match Call::open(request, payload, visit) {
+            Ok(call) => handler(call).boxed_local(),
+            Err(failure) => ready(Err(failure)).boxed_local(),
+        };
+        let route = self.counted(method.as_str(), path, Rc::new(answer));
+        self.insert(method, path, matching, route);
+    }
+
+    /// A route whose requests count as those of `method` and `path`, and have a visit where those are kept.
+    fn counted(&self, method: &str, path: &'static str, answer: Rc<Answerer>) -> Route {
+        let (tally, visits) = (self.traffic.of(method, path), self.visits.clone());
+        web::to(move |request: HttpRequest, payload: web::Payload| {
+            let passage = tally.begin(GONE);
+            // The path names a key at most; a query may name much else.
+            let name = || [request.method().as_str(), " ", request.path()].concat().into();
+            let visit = visits.as_ref().map(|visits| visits.begin(FRONT, name, request.peer_addr()));
+            answer(request, payload.into_inner(), visit.clone()).map(move |answer| {
+                let response = answer.unwrap_or_else(|failure| failure.error_response());
+                passage.end(outcome_of(response.status()));
+                if let Some(visit) = visit {
+                    visit.end(response.status().as_str());
+                }
+                response
+            })
+        })
+    }
+
+    /// A route that answers each request with the `failure`.
+    fn refusing(&self, path: &'static str, failure: impl Fn() -> Failure + 'static) -> Route {
+        self.counted(OTHER, path, Rc::new(move |_, _, _| ready(Err(failure())).boxed_local()))
+    }
+
+    fn insert(&mut self, method: Method, path: &'static str, matching: Matching, route: Route) {
+        let route = route.guard(method_guard(method.clone()));
         match self.entries.iter_mut().find(|entry| entry.path == path) {
             Some(entry) => entry.routes.push((method, route)),
             None => self.entries.push(Entry { path, matching, routes: vec![(method, route)] }),
@@ -156,9 +210,9 @@ impl Table {
     }
 
     /// Serves the table.
-    pub(super) fn configure(self, config: &mut ServiceConfig) {
-        config.default_service(web::to(self.traffic.counted(unknown_path, OTHER, OTHER)));
-        for Entry { path, matching, routes } in self.entries {
+    pub(super) fn configure(mut self, config: &mut ServiceConfig) {
+        config.default_service(self.refusing(OTHER, || Failure::UnknownPath));
+        for Entry { path, matching, routes } in std::mem::take(&mut self.entries) {
             let mut methods: Vec<&str> = Vec::new();
             for (method, _) in &routes {
                 methods.push(method.as_str());
@@ -167,11 +221,7 @@ impl Table {
                 }
             }
             let allow = methods.join(", ");
-            let refuse = move || {
-                let failure = Failure::MethodNotAllowed { allow: allow.clone() };
-                async move { Err::<HttpResponse, _>(failure) }
-            };
-            let refuse = web::to(self.traffic.counted(refuse, OTHER, path));
+            let refuse = self.refusing(path, move || Failure::MethodNotAllowed { allow: allow.clone() });
             match matching {
                 Matching::Whole => {
                     let resource = web::resource(path).default_service(refuse);
@@ -200,9 +250,4 @@ fn method_guard(method: Method) -> impl Guard {
         let asked = &context.head().method;
         *asked == method || (head && *asked == Method::HEAD)
     })
-}
-
-/// The answer to whatever no route matches.
-async fn unknown_path() -> Result<HttpResponse, Failure> {
-    Err(Failure::UnknownPath)
 }

@@ -184,14 +184,11 @@ pub(super) fn start_with(
     let body_patience = options.request_timeout;
     let console = options.console;
     let traffic = Arc::clone(&options.traffic);
-    if let Some(visits) = &service.gate.visits {
-        traffic.tell(visits);
-    }
     run("http", Party::Client, listener, options, patience, move |config| {
         let shared = Shared { service: service.clone(), body_patience, stall: patience.stall, console };
         config.app_data(Rc::new(shared));
         raft_routes(config);
-        Table::new(&traffic).configure(config);
+        Table::new(&traffic, service.gate.visits.clone()).configure(config);
     })
 }
 

@@ -22,7 +22,7 @@ fn the_document_lists_exactly_what_is_served() {
             }
         }
     }
-    let served: BTreeSet<_> = Table::new(&Arc::default())
+    let served: BTreeSet<_> = Table::new(&Arc::default(), None)
         .listing()
         .into_iter()
         .map(|(method, path)| (method.to_string(), path.to_owned()))
@@ -56,7 +56,7 @@ fn the_document_refers_to_nothing_that_it_lacks() {
 #[test]
 fn every_path_refuses_other_methods_with_the_list_of_its_own() {
     let t = Fixture::new();
-    let table = Table::new(&Arc::default()).listing();
+    let table = Table::new(&Arc::default(), None).listing();
     for (_, path) in &table {
         let mut allowed = Vec::new();
         for (method, other) in &table {
