@@ -20,6 +20,7 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use super::MAX_STREAMED_BYTES;
+use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
 use crate::edge::inflight::{Held, InflightBytes};
@@ -126,69 +127,43 @@ impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> Drop for ReadOn<B> {
     }
 }
 
-/// A request on its way in.
+/// The count of a request on its way in.
 #[derive(Debug)]
-pub(super) struct Arriving<B> {
-    body: Pin<Box<B>>,
+pub(super) struct Arriving {
     bytes: Option<CallBytes>,
     count_operations: fn(&[u8]) -> usize,
     operations: usize,
 }
 
-impl<B> Arriving<B> {
+impl Arriving {
     /// One in protobuf.
-    pub(super) fn protobuf(body: B, bytes: CallBytes) -> Self {
-        Self { body: Box::pin(body), bytes: Some(bytes), count_operations: |_| 0, operations: 0 }
+    pub(super) fn protobuf<B>(body: B, bytes: CallBytes) -> Metered<B, Self> {
+        Metered { body, meter: Self { bytes: Some(bytes), count_operations: |_| 0, operations: 0 } }
     }
 
     /// One in JSON, which is not counted without `bytes`. Each object and list may become an
     /// operation.
-    pub(super) fn json(body: B, bytes: Option<CallBytes>) -> Self {
+    pub(super) fn json<B>(body: B, bytes: Option<CallBytes>) -> Metered<Pin<Box<B>>, Self> {
         let count_operations = |part: &[u8]| part.iter().filter(|byte| matches!(byte, b'{' | b'[')).count();
-        Self { body: Box::pin(body), bytes, count_operations, operations: 0 }
+        Metered { body: Box::pin(body), meter: Self { bytes, count_operations, operations: 0 } }
     }
 }
 
-impl<B> HttpBody for Arriving<B>
-where
-    B: HttpBody<Data = Bytes>,
-    B::Error: Into<StdError>,
-{
-    type Data = Bytes;
+impl Meter for Arriving {
     type Error = StdError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        let this = &mut *self;
-        let frame = ready!(this.body.as_mut().poll_frame(context));
-        if let (Some(Ok(frame)), Some(bytes)) = (&frame, &this.bytes)
-            && let Some(data) = frame.data_ref()
-        {
-            let operations = (this.count_operations)(data);
-            this.operations += operations;
-            let size = data.len().saturating_add(operations.saturating_mul(OPERATION_BYTES));
-            if !bytes.grow(size) {
-                return Poll::Ready(Some(Err(Refusal(refused(this.operations)).into())));
-            }
-        }
-        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+    fn count(&mut self, data: &[u8]) -> Result<(), StdError> {
+        let Some(bytes) = &self.bytes else { return Ok(()) };
+        let operations = (self.count_operations)(data);
+        self.operations += operations;
+        let size = data.len().saturating_add(operations.saturating_mul(OPERATION_BYTES));
+        if bytes.grow(size) { Ok(()) } else { Err(Refusal(refused(self.operations)).into()) }
     }
 }
 
-/// The requests of a stream on their way in.
+/// The count of a stream's requests on their way in.
 #[derive(Debug)]
-pub(super) struct Streamed<B> {
-    body: B,
+pub(super) struct Streamed {
     bytes: CallBytes,
     /// The part that is there of the bytes before the next message.
     prefix: Vec<u8>,
@@ -197,13 +172,17 @@ pub(super) struct Streamed<B> {
     arrived: usize,
 }
 
-impl<B> Streamed<B> {
-    pub(super) fn new(body: B, bytes: CallBytes) -> Self {
-        Self { body, bytes, prefix: Vec::with_capacity(PREFIX_BYTES), left: 0, arrived: 0 }
+impl Streamed {
+    pub(super) fn new<B>(body: B, bytes: CallBytes) -> Metered<B, Self> {
+        Metered { body, meter: Self { bytes, prefix: Vec::with_capacity(PREFIX_BYTES), left: 0, arrived: 0 } }
     }
+}
 
-    /// The most that is there of one message, with `data`, the next part of the stream.
-    fn longest(&mut self, mut data: &[u8]) -> usize {
+impl Meter for Streamed {
+    type Error = Status;
+
+    /// Counts the most that is there of one message.
+    fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
         let mut longest = 0;
         while !data.is_empty() {
             let is_prefix = self.left == 0;
@@ -223,40 +202,8 @@ impl<B> Streamed<B> {
                 self.arrived = 0;
             }
         }
-        longest
-    }
-}
-
-impl<B> HttpBody for Streamed<B>
-where
-    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
-{
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            // One that is too long is refused by its reader, which says so.
-            let longest = self.longest(data).min(MAX_STREAMED_BYTES);
-            if let Err(status) = self.bytes.reach(longest) {
-                return Poll::Ready(Some(Err(status)));
-            }
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        // One that is too long is refused by its reader, which says so.
+        self.bytes.reach(longest.min(MAX_STREAMED_BYTES))
     }
 }
 

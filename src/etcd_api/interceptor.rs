@@ -29,6 +29,7 @@ use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
 use super::connection::{Answering, Connection};
 use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
+use super::metered::Metered;
 use super::refusals::{no_leader, stopped, too_many};
 use super::traffic::{OTHER, Traffic, name_of};
 use super::waiting::{Standing, Waiting};
@@ -158,7 +159,7 @@ impl Interceptor {
 
     /// Counts `body` as it arrives, and gives it up if it stalls: a call that never ends to arrive
     /// would hold its place for good.
-    fn prompt<B>(&self, body: B, bytes: &CallBytes) -> PromptBody<Arriving<B>> {
+    fn prompt<B>(&self, body: B, bytes: &CallBytes) -> PromptBody<Metered<B, Arriving>> {
         PromptBody::new(Arriving::protobuf(body, bytes.clone()), self.shared.body_patience)
     }
 

@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::arriving::CallBytes;
 use super::connection::Connection;
+use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
 use crate::edge::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
@@ -170,22 +171,31 @@ where
 
 /// A stream whose messages are made into JSON. Each long one is in memory as a whole for that, and
 /// its client takes as long as it likes, so it counts until the next one is asked for.
-pub(super) struct Remade<B> {
-    body: B,
+pub(super) struct Remade {
     held: Held,
     /// Bytes of the message under way that are still to come.
     left: usize,
     is_long: bool,
 }
 
-impl<B> Remade<B> {
+impl Remade {
     /// The stream `body`, which counts as `held`.
-    pub(super) fn new(body: B, held: Held) -> Self {
-        Self { body, held, left: 0, is_long: false }
+    pub(super) fn new<B>(body: B, held: Held) -> Metered<B, Self> {
+        Metered { body, meter: Self { held, left: 0, is_long: false } }
+    }
+}
+
+impl Meter for Remade {
+    type Error = Status;
+
+    fn asked(&mut self) {
+        if self.left == 0 && self.held.bytes() > 0 {
+            self.held.shrink_to(0);
+        }
     }
 
-    /// Follows the messages through `data`, and tells how many bytes of it are of long ones.
-    fn pass(&mut self, mut data: &[u8]) -> usize {
+    /// Follows the messages through `data`, and counts the bytes of long ones.
+    fn count(&mut self, mut data: &[u8]) -> Result<(), Status> {
         let mut long = 0;
         while !data.is_empty() {
             if self.left == 0 {
@@ -201,38 +211,7 @@ impl<B> Remade<B> {
             self.left -= now.len();
             data = rest;
         }
-        long
-    }
-}
-
-impl<B> HttpBody for Remade<B>
-where
-    B: HttpBody<Data = Bytes, Error = Status> + Unpin,
-{
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.left == 0 && self.held.bytes() > 0 {
-            self.held.shrink_to(0);
-        }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame
-            && let Some(data) = frame.data_ref()
-        {
-            let long = self.pass(data);
-            if long > 0 && !self.held.grow(long) {
-                return Poll::Ready(Some(Err(too_many(Bound::Memory))));
-            }
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        if long == 0 || self.held.grow(long) { Ok(()) } else { Err(too_many(Bound::Memory)) }
     }
 }
 

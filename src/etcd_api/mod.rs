@@ -27,6 +27,7 @@ mod envelope;
 mod health;
 mod interceptor;
 mod leaving;
+mod metered;
 mod refusals;
 mod server;
 pub mod services;
