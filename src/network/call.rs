@@ -377,7 +377,7 @@ fn patience(given: &header::HeaderValue) -> Result<Duration, Failure> {
 
 fn read_json<T: DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, Failure> {
     serde_json::from_slice(body).map_err(|error| {
-        let place = place::locate(body, &error).map(|place| format!("{place}: ")).unwrap_or_default();
+        let place = place::locate::<T>(body, &error).map(|place| format!("{place}: ")).unwrap_or_default();
         let error: String = error.to_string().chars().take(256).collect();
         Failure::invalid(format!("the body must be JSON such as {expected}: {place}{error}"))
     })

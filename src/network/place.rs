@@ -1,10 +1,12 @@
 //! The place of a mistake in a client's JSON: `then[3].put.key`.
 //!
-//! Serde's refusals come with a line and a column, from which [`locate`] reads
-//! the place; a part that is refused later, for its meaning, is reached by
-//! way of a [`JsonPath`]. Both look at the text only when something is wrong with it.
+//! For a refusal of Serde's, [`locate`] reads the text again and notes the way. A part that is refused later, for
+//! its meaning, is reached by a [`JsonPath`]. Neither costs anything while nothing is wrong.
 
 use std::fmt;
+
+use serde::de::DeserializeOwned;
+use serde_path_to_error::Segment;
 
 use super::error::Failure;
 
@@ -54,49 +56,44 @@ impl fmt::Display for JsonPath<'_> {
     }
 }
 
-/// The place in `json` of an error about its content; `None` for the whole document
-/// and for text that is no JSON at all.
-pub(super) fn locate(json: &[u8], error: &serde_json::Error) -> Option<String> {
+/// The place in `json` of an `error` about its content as a `T`; `None` for the whole document and for text
+/// that is no JSON at all.
+pub(super) fn locate<T: DeserializeOwned>(json: &[u8], error: &serde_json::Error) -> Option<String> {
     if !error.is_data() {
         return None;
     }
-    let lines = json.split_inclusive(|byte| *byte == b'\n');
-    let before: usize = lines.take(error.line().saturating_sub(1)).map(<[u8]>::len).sum();
-    let read = json.get(..before + error.column()).unwrap_or(json);
-    let mut steps = Vec::new();
-    for mark in (Marks { json: read, at: 0 }) {
-        match (mark, steps.last_mut()) {
-            (Mark::Byte(b'{'), _) => steps.push(Step::Field(None)),
-            (Mark::Byte(b'['), _) => steps.push(Step::Item(0)),
-            (Mark::Byte(b'}' | b']'), _) => {
-                steps.pop();
-            }
-            (Mark::Byte(b','), Some(Step::Item(index))) => *index += 1,
-            (Mark::Byte(b','), Some(Step::Field(name))) => *name = None,
-            (Mark::Text(text), Some(Step::Field(name))) => *name = name.or(Some(text)),
-            (Mark::Byte(_) | Mark::Text(_), _) => {}
-        }
-    }
+    let again = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
+    // The way to a field that is there twice ends at its object.
+    let message = error.to_string();
+    let twice = message.strip_prefix("duplicate field `").and_then(|rest| rest.split('`').next());
+    let twice = twice.map(|name| Segment::Map { key: name.to_owned() });
     let mut place = String::new();
-    for step in steps {
+    for step in again.err()?.path().iter().chain(&twice) {
         match step {
-            Step::Field(None) => {}
-            Step::Field(Some(name)) => {
-                if !place.is_empty() {
-                    place.push('.');
-                }
-                place.extend(String::from_utf8_lossy(name).chars().take(MAX_NAME_CHARS));
+            Segment::Map { key: name } | Segment::Enum { variant: name } => {
+                place.extend((!place.is_empty()).then_some('.'));
+                place.extend(name.chars().take(MAX_NAME_CHARS));
             }
-            Step::Item(index) => place.extend(["[", &index.to_string(), "]"]),
+            Segment::Seq { index } => place.extend(["[", &index.to_string(), "]"]),
+            Segment::Unknown => {}
         }
     }
     (!place.is_empty()).then(|| shortened(place))
 }
 
 /// How many objects and lists a JSON text has, which bounds how many values it is read into:
-/// what has fields is read from a list of their values as well.
+/// what has fields is read from a list of their values as well. The text need not be well-formed.
 pub(super) fn count_objects(json: &[u8]) -> usize {
-    Marks { json, at: 0 }.filter(|mark| matches!(mark, Mark::Byte(b'{' | b'['))).count()
+    let (mut count, mut is_text, mut bytes) = (0, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_text = !is_text,
+            b'\\' if is_text => _ = bytes.next(),
+            b'{' | b'[' if !is_text => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 fn shortened(place: String) -> String {
@@ -106,57 +103,6 @@ fn shortened(place: String) -> String {
     }
     let kept: String = place.chars().skip(too_many).collect();
     format!("…{kept}")
-}
-
-enum Step<'a> {
-    /// Inside an object, at the field of this name once it has been read.
-    Field(Option<&'a [u8]>),
-    /// Inside a list, at this index.
-    Item(usize),
-}
-
-enum Mark<'a> {
-    /// One of `{}[],`.
-    Byte(u8),
-    /// A string's inside, escapes as they are.
-    Text(&'a [u8]),
-}
-
-/// The characters that give a JSON text its structure. The text need not be well-formed.
-struct Marks<'a> {
-    json: &'a [u8],
-    at: usize,
-}
-
-impl<'a> Iterator for Marks<'a> {
-    type Item = Mark<'a>;
-
-    fn next(&mut self) -> Option<Mark<'a>> {
-        loop {
-            let byte = *self.json.get(self.at)?;
-            self.at += 1;
-            match byte {
-                b'{' | b'}' | b'[' | b']' | b',' => return Some(Mark::Byte(byte)),
-                b'"' => return self.text(),
-                _ => {}
-            }
-        }
-    }
-}
-
-impl<'a> Marks<'a> {
-    /// The rest of a string that has just begun; `None` if it does not end.
-    fn text(&mut self) -> Option<Mark<'a>> {
-        let begin = self.at;
-        loop {
-            let byte = *self.json.get(self.at)?;
-            let end = self.at;
-            self.at += if byte == b'\\' { 2 } else { 1 };
-            if byte == b'"' {
-                return self.json.get(begin..end).map(Mark::Text);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -179,7 +125,7 @@ mod tests {
 
     fn place_of(json: &str) -> Option<String> {
         let error = serde_json::from_str::<Tree>(json).unwrap_err();
-        locate(json.as_bytes(), &error)
+        locate::<Tree>(json.as_bytes(), &error)
     }
 
     #[test]
@@ -193,7 +139,7 @@ mod tests {
             (r#"{"a":[{},{"a":[{"c":1}]}]}"#, "a[1].a[0].c"),
             (r#"{"a":[{},{"n":1,"n":2}]}"#, "a[1].n"),
             ("{\"a\":[\n{\"n\":1},\n\n {\"n\" :\n [] } ]}", "a[1].n"),
-            (r#"{"b\"{[,":{"n":true}}"#, r#"b\"{[,.n"#),
+            (r#"{"b\"{[,":{"n":true}}"#, r#"b"{[,.n"#),
         ] {
             assert_eq!(place_of(json).as_deref(), Some(place), "{json}");
         }
@@ -232,7 +178,7 @@ mod tests {
         fn any_text_is_searched_without_trouble(json in any::<Vec<u8>>()) {
             count_objects(&json);
             if let Err(error) = serde_json::from_slice::<Tree>(&json) {
-                locate(&json, &error);
+                locate::<Tree>(&json, &error);
             }
         }
     }
