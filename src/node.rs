@@ -28,24 +28,21 @@ use tokio::runtime::{Handle, Runtime};
 use self::listeners::Listeners;
 use self::servers::{Behind, Servers};
 use self::tls::Links;
-use crate::Raft;
 use crate::command::place_of;
 use crate::config::{Config, ConsoleMode};
-use crate::consensus::Consensus;
 use crate::edge::descriptors::{self, Connections, Shares};
 use crate::edge::origins::Origins;
 use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
 use crate::etcd_api::{EtcdApi, EtcdOptions, ServerOptions};
 use crate::local::at_port;
-use crate::members::Members;
 use crate::network::HttpOptions;
 use crate::openraft_network::Inbound;
 pub use crate::replica::StartError;
 use crate::replica::{Addrs, Replica, start_replica};
 use crate::service::Service;
+use crate::store::FatalHook;
 use crate::store::data_dir::{DataDir, claim_restored};
-use crate::store::{FatalHook, RocksLogStore, StateMachineStore};
 use crate::upkeep::integrity::Integrity;
 
 /// How long a leader may take to find a successor before it stops.
@@ -58,12 +55,6 @@ const FAILURE_CHECK: Duration = Duration::from_millis(200);
 /// A running node. Dropping it stops it without ceremony, as a crash would.
 pub struct Node {
     service: Arc<Service>,
-    consensus: Arc<Consensus>,
-    members: Arc<Members>,
-    integrity: Arc<Integrity>,
-    raft: Raft,
-    log: RocksLogStore,
-    store: StateMachineStore,
     inbound: Inbound,
     servers: Servers,
     etcd: EtcdApi,
@@ -99,7 +90,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let replica =
         start_replica(config, Arc::clone(&data), addrs, links.carrier(), fatal, runtime.handle().clone());
     let replica = runtime.block_on(replica).map_err(|error| rebuild::instead_of(error, config, &data));
-    let Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight: _ } = replica?;
+    let Replica { service, inbound, .. } = replica?;
 
     let token = operator_token()?;
     data.write_operator_token(&token)?;
@@ -156,30 +147,17 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         max_inflight_bytes = limits.max_inflight_bytes,
         "the node is running"
     );
-    join::start(config, &members, runtime.handle());
-    form::start(config, &members, runtime.handle());
+    join::start(config, &service.members, runtime.handle());
+    form::start(config, &service.members, runtime.handle());
     drop(inside);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));
-    Ok(Node {
-        service,
-        consensus,
-        members,
-        integrity,
-        raft,
-        log,
-        store,
-        inbound,
-        servers,
-        etcd,
-        etcd_runtime,
-        runtime,
-    })
+    Ok(Node { service, inbound, servers, etcd, etcd_runtime, runtime })
 }
 
 impl Node {
     /// Its care for the soundness of its data, which may need it to start again.
     pub fn integrity(&self) -> &Integrity {
-        &self.integrity
+        &self.service.upkeep.integrity
     }
 
     /// The address on which clients are served.
@@ -200,12 +178,12 @@ impl Node {
     /// Tells the supervisor of this process when the node, which runs as `config` says, serves, and then how
     /// it is, for as long as it runs.
     pub fn report(&self, config: &Config) -> impl Future<Output = ()> + Send + use<> {
-        report::run(Arc::clone(&self.consensus), config.etcd.is_some())
+        report::run(Arc::clone(&self.service.consensus), config.etcd.is_some())
     }
 
     /// Waits until the node was removed from its cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        form::removed(Arc::clone(&self.consensus))
+        form::removed(Arc::clone(&self.service.consensus))
     }
 
     /// Waits until a part of the node has failed, which stops all of it being
@@ -214,7 +192,7 @@ impl Node {
     /// # Cancel safety
     /// May be dropped and called again.
     pub async fn failed(&mut self) -> String {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.service.node.raft.metrics();
         let raft = async {
             // Looked at now and then: the metrics change with every entry, and
             // waking up for each of them would cost more than it tells.
@@ -244,26 +222,13 @@ impl Node {
     /// # Errors
     /// When the disk refuses the last writes; nothing acknowledged is lost by it.
     pub async fn stop(self) -> Result<(), StorageError> {
-        let Self {
-            service,
-            consensus,
-            members,
-            integrity: _,
-            raft,
-            log,
-            store,
-            inbound,
-            servers,
-            etcd,
-            etcd_runtime,
-            runtime,
-        } = self;
+        let Self { service, inbound, servers, etcd, etcd_runtime, runtime } = self;
         // While this node still answers: the successor may need its vote.
-        if tokio::time::timeout(RESIGN_TIMEOUT, members.resign()).await.is_err() {
+        if tokio::time::timeout(RESIGN_TIMEOUT, service.members.resign()).await.is_err() {
             tracing::info!("stopping without having handed leadership over in time");
         }
         // While others' appends still come, without which nobody learns what became of them.
-        consensus.finish_writes(FINISH_TIMEOUT).await;
+        service.consensus.finish_writes(FINISH_TIMEOUT).await;
         // Append streams last as long as a leader, and watches as long as their
         // clients like: they would hold the servers up.
         etcd.close();
@@ -272,13 +237,14 @@ impl Node {
         if let Err(error) = servers.stop().await {
             tracing::warn!(%error, "a server did not end well");
         }
-        if raft.shutdown().await.is_err() {
+        if service.node.raft.shutdown().await.is_err() {
             tracing::warn!("Raft did not end well");
         }
+        let store = service.node.store.clone();
         let flushed = tokio::task::spawn_blocking(move || store.flush()).await.unwrap_or_else(|error| {
             Err(StorageError::Database { action: "flushing the state", reason: error.to_string() })
         });
-        let closed = log.close().await;
+        let closed = service.node.log.close().await;
         if let Some(visits) = service.gate.visits.clone() {
             // Without its last lines a node has ended all the same.
             let _ = tokio::task::spawn_blocking(move || visits.flush()).await;
@@ -443,7 +409,8 @@ mod tests {
         let mut node = start(&dir);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let failed = runtime.block_on(async {
-            let panicked = node.raft.with_raft_state(|_| -> u64 { panic!("as a bug would") }).await;
+            let panicked =
+                node.service.node.raft.with_raft_state(|_| -> u64 { panic!("as a bug would") }).await;
             assert!(panicked.is_err());
             tokio::time::timeout(Duration::from_secs(30), node.failed()).await
         });

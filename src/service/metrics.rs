@@ -31,6 +31,15 @@ pub struct Vitals {
     pub waiting_writes: usize,
     /// Writes that were in order, and that were not carried out or whose outcome is unknown.
     pub failed_writes: u64,
+    /// Its log and its state.
+    pub disk: DiskVitals,
+    /// The traffic between it and each peer.
+    pub peers: Vec<(NodeId, PeerFigures)>,
+}
+
+/// The figures of a node's disk.
+#[derive(Debug)]
+pub struct DiskVitals {
     /// Synced writes of the log.
     pub log_syncs: Buckets,
     /// Batches in which entries were applied.
@@ -39,8 +48,6 @@ pub struct Vitals {
     pub state_bytes: u64,
     /// How large the state could get by the quota and on this disk before what adds data is refused.
     pub largest_state_bytes: u64,
-    /// The traffic between it and each peer.
-    pub peers: Vec<(NodeId, PeerFigures)>,
 }
 
 /// How much of a node's figures somebody gets to see.
@@ -102,6 +109,7 @@ impl Service {
             Some((used, most)) => (used, most.min(by_disk)),
             None => (state_bytes, by_disk),
         };
+        let (log_syncs, applies) = (self.node.log.metrics().syncs, self.node.store.counters().batches.read());
         Vitals {
             node_id: metrics.id,
             has_leader: self.consensus.readiness.leader().is_some(),
@@ -112,10 +120,7 @@ impl Service {
             applied_index: index(metrics.last_applied),
             waiting_writes,
             failed_writes: requests.write_failures.troubles(),
-            log_syncs: self.node.log.metrics().syncs,
-            applies: self.node.store.counters().batches.read(),
-            state_bytes,
-            largest_state_bytes,
+            disk: DiskVitals { log_syncs, applies, state_bytes, largest_state_bytes },
             peers: self.node.transport.figures(),
         }
     }
@@ -273,29 +278,17 @@ impl Service {
     }
 
     fn request_figures(&self, out: &mut Figures) {
-        let requests = &self.stats;
+        let (requests, counters) = (&self.stats, &self.consensus.counters);
         out.counter("writes", "Writes asked of this node", requests.writes.get());
-        out.counter(
-            "writes_forwarded",
-            "Writes carried to the leader",
-            self.consensus.counters.writes_forwarded.get(),
-        );
+        out.counter("writes_forwarded", "Writes carried to the leader", counters.writes_forwarded.get());
         let failures = requests.write_failures.read().into_iter();
         let failures = failures.map(|(code, count)| (vec![("code", code.to_owned())], count));
         out.counters("writes_failed", "Writes answered with an error, by its code", failures);
         let times = "Writes that were carried out, from request to answer";
         out.times("write_duration_seconds", times, requests.write_times.read());
-        out.counter(
-            "reads_linearizable",
-            "Linearizable reads",
-            self.consensus.counters.reads_linearizable.get(),
-        );
-        out.counter("reads_local", "Local reads", self.consensus.counters.reads_local.get());
-        out.counter(
-            "read_index_rounds",
-            "Confirmations shared by reads",
-            self.consensus.counters.read_index_rounds.get(),
-        );
+        out.counter("reads_linearizable", "Linearizable reads", counters.reads_linearizable.get());
+        out.counter("reads_local", "Local reads", counters.reads_local.get());
+        out.counter("read_index_rounds", "Confirmations shared by reads", counters.read_index_rounds.get());
         out.counter("txns", "Transactions asked of this node", requests.txns.get());
         out.gauge("leases", "Leases that live", self.node.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.node.known_alarms().len());

@@ -23,14 +23,14 @@ pub(super) fn add(vitals: &Vitals, out: &mut Figures) {
     let failed = "Writes that were in order and not carried out, or whose outcome is unknown";
     out.counter("etcd_server_proposals_failed", failed, vitals.failed_writes);
 
-    out.times("etcd_disk_wal_fsync_duration_seconds", "Synced writes of the log", vitals.log_syncs);
+    out.times("etcd_disk_wal_fsync_duration_seconds", "Synced writes of the log", vitals.disk.log_syncs);
     let applies = "Batches in which entries are applied";
-    out.times("etcd_disk_backend_commit_duration_seconds", applies, vitals.applies);
-    out.gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes of the state", vitals.state_bytes);
+    out.times("etcd_disk_backend_commit_duration_seconds", applies, vitals.disk.applies);
+    out.gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes of the state", vitals.disk.state_bytes);
     let in_use = "The same: what is not in use goes by itself, and nothing has to be defragmented";
-    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", in_use, vitals.state_bytes);
+    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", in_use, vitals.disk.state_bytes);
     let quota = "What the state may grow to before writes are refused, by the quota and on this disk";
-    out.gauge("etcd_server_quota_backend_bytes", quota, vitals.largest_state_bytes);
+    out.gauge("etcd_server_quota_backend_bytes", quota, vitals.disk.largest_state_bytes);
 
     let peers = |name, value: fn(&PeerFigures) -> u64| {
         vitals.peers.iter().map(move |(id, peer)| (label(name, &format!("{id:x}")), value(peer)))
