@@ -4,7 +4,6 @@
 //! that is added runs already, or is awaited: its card says so until the leader finds it. Changes need the
 //! cluster's secret, if there is one, as they do everywhere else.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::http::uri::Authority;
@@ -12,7 +11,7 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
-use super::status::allowed;
+use super::context::{Reply, Services};
 use super::{Context, status};
 use crate::NodeId;
 use crate::command::MemberCard;
@@ -22,61 +21,51 @@ use crate::service::{Caller, ClusterMember, Consistency};
 /// How long the list after a change waits for the leader.
 const LIST_PATIENCE: Duration = Duration::from_secs(2);
 
-pub(super) struct ClusterService {
-    context: Arc<Context>,
+/// The header of all answers here: etcd's have no revision.
+fn header(context: &Context) -> pb::ResponseHeader {
+    context.header(0)
 }
 
-impl ClusterService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
+/// Has the cluster await the member of `request`, which does not run yet.
+async fn await_member(
+    context: &Context,
+    caller: &Caller,
+    request: &pb::MemberAddRequest,
+    addr: String,
+) -> Reply<pb::MemberAddResponse> {
+    let (is_learner, url) = (request.is_learner, request.peer_ur_ls.first().map_or("", |url| url.trim()));
+    let (id, card) = caller.await_member(url, !is_learner).await.map_err(|error| {
+        // Members of an older release may be in the way, of which etcd has no words.
+        if let Error::Unavailable { reason, .. } = error {
+            return Status::unavailable(format!("etcdserver: {reason}"));
+        }
+        refused(&error, || status::of(&error))
+    })?;
+    let added = ClusterMember { id, addr, client_addr: None, is_learner, card: Some(card) };
+    Ok(Response::new(pb::MemberAddResponse {
+        header: Some(header(context)),
+        member: Some(member(caller, added.clone())),
+        members: members_after(caller, Change::Added(added)).await,
+    }))
+}
 
-    /// The header of all answers here: etcd's have no revision.
-    fn header(&self) -> pb::ResponseHeader {
-        self.context.header(0)
-    }
-
-    /// Has the cluster await the member of `request`, which does not run yet.
-    async fn await_member(
-        &self,
-        caller: &Caller,
-        request: &pb::MemberAddRequest,
-        addr: String,
-    ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let (is_learner, url) = (request.is_learner, request.peer_ur_ls.first().map_or("", |url| url.trim()));
-        let (id, card) = caller.await_member(url, !is_learner).await.map_err(|error| {
-            // Members of an older release may be in the way, of which etcd has no words.
-            if let Error::Unavailable { reason, .. } = error {
-                return Status::unavailable(format!("etcdserver: {reason}"));
-            }
-            refused(&error, || status::of(&error))
-        })?;
-        let added = ClusterMember { id, addr, client_addr: None, is_learner, card: Some(card) };
-        Ok(Response::new(pb::MemberAddResponse {
-            header: Some(self.header()),
-            member: Some(member(caller, added.clone())),
-            members: Self::members_after(caller, Change::Added(added)).await,
-        }))
-    }
-
-    /// The members after `change`, which is done whether or not they can be listed.
-    async fn members_after(caller: &Caller, change: Change) -> Vec<pb::Member> {
-        // A node that has removed itself may hear of nothing any more.
-        let listed = if change.removes(caller.node_id()) {
-            None
-        } else {
-            let listing = caller.member_list(Consistency::Linearizable);
-            tokio::time::timeout(LIST_PATIENCE, listing).await.ok().and_then(Result::ok)
-        };
-        let members = if let Some(members) = listed {
-            members
-        } else {
-            let mut known = caller.member_list(Consistency::Local).await.unwrap_or_default();
-            change.make_known(&mut known);
-            known
-        };
-        members.into_iter().map(|it| member(caller, it)).collect()
-    }
+/// The members after `change`, which is done whether or not they can be listed.
+async fn members_after(caller: &Caller, change: Change) -> Vec<pb::Member> {
+    // A node that has removed itself may hear of nothing any more.
+    let listed = if change.removes(caller.node_id()) {
+        None
+    } else {
+        let listing = caller.member_list(Consistency::Linearizable);
+        tokio::time::timeout(LIST_PATIENCE, listing).await.ok().and_then(Result::ok)
+    };
+    let members = if let Some(members) = listed {
+        members
+    } else {
+        let mut known = caller.member_list(Consistency::Local).await.unwrap_or_default();
+        change.make_known(&mut known);
+        known
+    };
+    members.into_iter().map(|it| member(caller, it)).collect()
 }
 
 /// A change of the members that is committed.
@@ -181,28 +170,22 @@ fn refused(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn member_list(
-        &self,
-        request: Request<pb::MemberListRequest>,
-    ) -> Result<Response<pb::MemberListResponse>, Status> {
+impl Cluster for Services {
+    async fn member_list(&self, request: Request<pb::MemberListRequest>) -> Reply<pb::MemberListResponse> {
         let caller = self.context.caller(&request);
         let consistency =
             if request.into_inner().linearizable { Consistency::Linearizable } else { Consistency::Local };
-        let members = allowed(caller.member_list(consistency).await)?;
+        let members = caller.member_list(consistency).await?;
         let members = members.into_iter().map(|it| member(&caller, it)).collect();
-        Ok(Response::new(pb::MemberListResponse { header: Some(self.header()), members }))
+        Ok(Response::new(pb::MemberListResponse { header: Some(header(&self.context)), members }))
     }
 
-    async fn member_add(
-        &self,
-        request: Request<pb::MemberAddRequest>,
-    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+    async fn member_add(&self, request: Request<pb::MemberAddRequest>) -> Reply<pb::MemberAddResponse> {
         let caller = self.context.caller(&request);
-        allowed(caller.may_manage().await)?;
+        caller.may_manage().await?;
         let request = request.into_inner();
         let addr = peer_addr(&request.peer_ur_ls)?;
-        let members = allowed(caller.member_list(Consistency::Linearizable).await)?;
+        let members = caller.member_list(Consistency::Linearizable).await?;
         if members.iter().any(|member| member.addr == addr) {
             return Err(peer_url_exists());
         }
@@ -210,7 +193,9 @@ impl Cluster for ClusterService {
         let id = match caller.identify(&addr).await {
             Ok(introduction) => introduction.node_id,
             // Nobody answers there.
-            Err(Error::Unavailable { .. }) => return self.await_member(&caller, &request, addr).await,
+            Err(Error::Unavailable { .. }) => {
+                return await_member(&self.context, &caller, &request, addr).await;
+            }
             Err(error) => return Err(own_words(error)),
         };
         if members.iter().any(|member| member.id == id) {
@@ -231,18 +216,18 @@ impl Cluster for ClusterService {
         let is_learner = request.is_learner;
         let added = ClusterMember { id, addr, client_addr: None, is_learner, card: None };
         Ok(Response::new(pb::MemberAddResponse {
-            header: Some(self.header()),
+            header: Some(header(&self.context)),
             member: Some(member(&caller, added.clone())),
-            members: Self::members_after(&caller, Change::Added(added)).await,
+            members: members_after(&caller, Change::Added(added)).await,
         }))
     }
 
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
-    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+    ) -> Reply<pb::MemberRemoveResponse> {
         let caller = self.context.caller(&request);
-        allowed(caller.may_manage().await)?;
+        caller.may_manage().await?;
         let id = request.into_inner().id;
         let removed = match caller.give_up_awaiting(id).await {
             Err(Error::NotFound(_)) => caller.remove_member(id, false).await,
@@ -250,18 +235,18 @@ impl Cluster for ClusterService {
         };
         // Only the last voter can't be removed at all.
         removed.map_err(|error| refused(&error, not_enough_started))?;
-        let members = Self::members_after(&caller, Change::Removed(id)).await;
-        Ok(Response::new(pb::MemberRemoveResponse { header: Some(self.header()), members }))
+        let members = members_after(&caller, Change::Removed(id)).await;
+        Ok(Response::new(pb::MemberRemoveResponse { header: Some(header(&self.context)), members }))
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
-    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+    ) -> Reply<pb::MemberUpdateResponse> {
         let caller = self.context.caller(&request);
-        allowed(caller.may_manage().await)?;
+        caller.may_manage().await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let members = allowed(caller.member_list(Consistency::Linearizable).await)?;
+        let members = caller.member_list(Consistency::Linearizable).await?;
         let known = members.iter().find(|member| member.id == id).ok_or_else(member_not_found)?;
         let addr = peer_addr(&peer_ur_ls)?;
         if members.iter().any(|member| member.id != id && member.addr == addr) {
@@ -277,20 +262,20 @@ impl Cluster for ClusterService {
         } else {
             let url = peer_ur_ls.first().map_or("", |url| url.trim());
             caller.await_elsewhere(id, url).await.map_err(|error| refused(&error, bad_urls))?;
-            allowed(caller.member_list(Consistency::Linearizable).await)?
+            caller.member_list(Consistency::Linearizable).await?
         };
         let members = members.into_iter().map(|it| member(&caller, it)).collect();
-        Ok(Response::new(pb::MemberUpdateResponse { header: Some(self.header()), members }))
+        Ok(Response::new(pb::MemberUpdateResponse { header: Some(header(&self.context)), members }))
     }
 
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
-    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+    ) -> Reply<pb::MemberPromoteResponse> {
         let caller = self.context.caller(&request);
-        allowed(caller.may_manage().await)?;
+        caller.may_manage().await?;
         let id = request.into_inner().id;
-        let known = allowed(caller.member_list(Consistency::Local).await)?;
+        let known = caller.member_list(Consistency::Local).await?;
         if let Some(awaited) = known.iter().find(|member| member.id == id && member.is_awaited()) {
             return Err(if awaited.is_learner { not_in_sync() } else { not_a_learner() });
         }
@@ -298,8 +283,8 @@ impl Cluster for ClusterService {
             Err(Error::CatchUp { .. }) => return Err(not_in_sync()),
             promoted => promoted.map_err(|error| refused(&error, not_a_learner))?,
         }
-        let members = Self::members_after(&caller, Change::Promoted(id)).await;
-        Ok(Response::new(pb::MemberPromoteResponse { header: Some(self.header()), members }))
+        let members = members_after(&caller, Change::Promoted(id)).await;
+        Ok(Response::new(pb::MemberPromoteResponse { header: Some(header(&self.context)), members }))
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kvorum_etcd_proto::etcdserverpb::ResponseHeader;
 use tokio::runtime::Handle;
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use crate::etcd_api::envelope::Envelope;
 use crate::etcd_api::interceptor::deadline;
@@ -64,4 +64,12 @@ impl Context {
     pub(super) fn header_now(&self) -> ResponseHeader {
         self.header(self.service.revision())
     }
+}
+
+/// The answer of a call.
+pub(super) type Reply<T> = Result<Response<T>, Status>;
+
+/// All of etcd's services. Each file of this folder implements one.
+pub(super) struct Services {
+    pub(super) context: Arc<Context>,
 }

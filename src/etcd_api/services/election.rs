@@ -10,6 +10,7 @@ use kvorum_etcd_proto::v3electionpb::election_server::Election;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
+use super::context::{Reply, Services};
 use super::turn::{self, Contender, RETRY};
 use super::{Context, convert, leader, status};
 use crate::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
@@ -20,28 +21,18 @@ use crate::keyspace::{KeyRange, KeyValue};
 use crate::service::{Caller, Consistency, NotWatched, Watches};
 use crate::watch::{WatchEvent, WatchMessage, WatchRequest};
 
-pub(super) struct ElectionService {
-    context: Arc<Context>,
-}
-
-impl ElectionService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
-    /// Does `op` to the key of `leader` if that still is the key which was elected. Answers the
-    /// revision and whether it was.
-    async fn as_leader(caller: &Caller, leader: &pb::LeaderKey, op: Op) -> Result<(i64, bool), Status> {
-        let elected = Compare {
-            keys: KeyRange::One(leader.key.clone()),
-            target: Target::CreateRevision(leader.rev),
-            relation: Relation::Equal,
-        };
-        let txn = Txn { compares: vec![elected], success: vec![op], failure: Vec::new() };
-        let done = caller.txn(txn, None, Consistency::Linearizable).await;
-        let (revision, done) = done.map_err(|error| status::of_turn(&error))?;
-        Ok((revision, done.succeeded))
-    }
+/// Does `op` to the key of `leader` if that still is the key which was elected. Answers the
+/// revision and whether it was.
+async fn as_leader(caller: &Caller, leader: &pb::LeaderKey, op: Op) -> Result<(i64, bool), Status> {
+    let elected = Compare {
+        keys: KeyRange::One(leader.key.clone()),
+        target: Target::CreateRevision(leader.rev),
+        relation: Relation::Equal,
+    };
+    let txn = Txn { compares: vec![elected], success: vec![op], failure: Vec::new() };
+    let done = caller.txn(txn, None, Consistency::Linearizable).await;
+    let (revision, done) = done.map_err(|error| status::of_turn(&error))?;
+    Ok((revision, done.succeeded))
 }
 
 /// The leader that a request must name.
@@ -51,11 +42,8 @@ fn named(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
 }
 
 #[tonic::async_trait]
-impl Election for ElectionService {
-    async fn campaign(
-        &self,
-        request: Request<pb::CampaignRequest>,
-    ) -> Result<Response<pb::CampaignResponse>, Status> {
+impl Election for Services {
+    async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Reply<pb::CampaignResponse> {
         let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
@@ -67,10 +55,7 @@ impl Election for ElectionService {
         }))
     }
 
-    async fn proclaim(
-        &self,
-        request: Request<pb::ProclaimRequest>,
-    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+    async fn proclaim(&self, request: Request<pb::ProclaimRequest>) -> Reply<pb::ProclaimResponse> {
         let caller = self.context.caller(&request);
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let leader = named(leader)?;
@@ -81,17 +66,14 @@ impl Election for ElectionService {
             lease: Some(leader.lease).filter(|lease| *lease != 0),
             want_previous: false,
         };
-        let (revision, is_leader) = Self::as_leader(&caller, &leader, Op::Put(put)).await?;
+        let (revision, is_leader) = as_leader(&caller, &leader, Op::Put(put)).await?;
         if !is_leader {
             return Err(Status::unknown("election: not leader"));
         }
         Ok(Response::new(pb::ProclaimResponse { header: Some(self.context.header(revision)) }))
     }
 
-    async fn leader(
-        &self,
-        request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<pb::LeaderResponse>, Status> {
+    async fn leader(&self, request: Request<pb::LeaderRequest>) -> Reply<pb::LeaderResponse> {
         let caller = self.context.caller(&request);
         let first = turn::first(&request.into_inner().name);
         let read = caller.read(first, Consistency::Linearizable).await;
@@ -103,10 +85,7 @@ impl Election for ElectionService {
 
     type ObserveStream = BoxStream<pb::LeaderResponse>;
 
-    async fn observe(
-        &self,
-        request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
+    async fn observe(&self, request: Request<pb::LeaderRequest>) -> Reply<Self::ObserveStream> {
         let needs_leader = demands_leader(request.metadata().as_ref());
         let observer = Observer {
             caller: self.context.caller(&request),
@@ -122,15 +101,12 @@ impl Election for ElectionService {
         Ok(Response::new(leader::while_served(&self.context, needs_leader, responses)))
     }
 
-    async fn resign(
-        &self,
-        request: Request<pb::ResignRequest>,
-    ) -> Result<Response<pb::ResignResponse>, Status> {
+    async fn resign(&self, request: Request<pb::ResignRequest>) -> Reply<pb::ResignResponse> {
         let caller = self.context.caller(&request);
         let leader = named(request.into_inner().leader)?;
         let keys = KeyRange::One(leader.key.clone());
         let (revision, _) =
-            Self::as_leader(&caller, &leader, Op::Delete(DeleteOp { keys, want_previous: false })).await?;
+            as_leader(&caller, &leader, Op::Delete(DeleteOp { keys, want_previous: false })).await?;
         Ok(Response::new(pb::ResignResponse { header: Some(self.context.header(revision)) }))
     }
 }

@@ -7,40 +7,31 @@ use kvorum_etcd_proto::{aside, etcdserverpb as pb};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
+use super::context::{Reply, Services};
 use super::range_stream;
-use super::{Context, convert, counted, status};
+use super::{convert, counted, status};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
 use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::service::{Caller, Consistency};
 
-pub(super) struct KvService {
-    context: Arc<Context>,
+/// The status of a put that failed. A put alone that names a lease and a key that both do
+/// not exist is told of the lease, unlike one in a transaction.
+async fn put_status(caller: &Caller, error: Error, lease: i64) -> Status {
+    if matches!(error, Error::KeyNotFound) && lease != 0 {
+        let known = caller.lease_time_to_live(lease, false).await;
+        if known.is_ok_and(|lease| lease.ttl < 0) {
+            return status::of(&Error::LeaseNotFound { id: lease });
+        }
+    }
+    status::of(&error)
 }
 
-impl KvService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
-    /// The status of a put that failed. A put alone that names a lease and a key that both do
-    /// not exist is told of the lease, unlike one in a transaction.
-    async fn put_status(caller: &Caller, error: Error, lease: i64) -> Status {
-        if matches!(error, Error::KeyNotFound) && lease != 0 {
-            let known = caller.lease_time_to_live(lease, false).await;
-            if known.is_ok_and(|lease| lease.ttl < 0) {
-                return status::of(&Error::LeaseNotFound { id: lease });
-            }
-        }
-        status::of(&error)
-    }
-
-    /// Carries `op` out alone; answers the revision and what happened, with what that counts.
-    async fn alone(caller: &Caller, op: Op) -> Result<(i64, Option<OpOutcome>, AnswerBytes), Error> {
-        let (revision, done) = caller.txn(Txn::of(op), None, Consistency::Linearizable).await?;
-        Ok((revision, done.responses.into_iter().next(), done.counted))
-    }
+/// Carries `op` out alone; answers the revision and what happened, with what that counts.
+async fn alone(caller: &Caller, op: Op) -> Result<(i64, Option<OpOutcome>, AnswerBytes), Error> {
+    let (revision, done) = caller.txn(Txn::of(op), None, Consistency::Linearizable).await?;
+    Ok((revision, done.responses.into_iter().next(), done.counted))
 }
 
 /// The consistency that a read asks for by its `serializable`.
@@ -53,14 +44,13 @@ fn mismatch() -> Status {
 }
 
 #[tonic::async_trait]
-impl Kv for KvService {
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+impl Kv for Services {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> Reply<pb::RangeResponse> {
         let caller = self.context.caller(&request);
         let request = request.into_inner();
         let consistency = consistency(request.serializable);
         let request = convert::range(request)?;
-        let read = caller.read(request, consistency).await;
-        let (revision, mut found) = read.map_err(|error| status::of(&error))?;
+        let (revision, mut found) = caller.read(request, consistency).await?;
         let bytes = std::mem::take(&mut found.counted);
         let header = self.context.header(revision);
         let response = aside(bytes.count(), move || convert::range_response(header, found)).await?;
@@ -69,10 +59,7 @@ impl Kv for KvService {
 
     type RangeStreamStream = BoxStream<pb::RangeStreamResponse>;
 
-    async fn range_stream(
-        &self,
-        request: Request<pb::RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+    async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Reply<Self::RangeStreamStream> {
         let caller = self.context.caller(&request);
         let request = request.into_inner();
         let consistency = consistency(request.serializable);
@@ -80,7 +67,7 @@ impl Kv for KvService {
         range_stream::start(Arc::clone(&self.context), caller, request, consistency).await
     }
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+    async fn put(&self, request: Request<pb::PutRequest>) -> Reply<pb::PutResponse> {
         let caller = self.context.caller(&request);
         let put = convert::put(request.into_inner())?;
         let (revision, prev_kv, bytes) = match (put.value, put.lease) {
@@ -88,36 +75,32 @@ impl Kv for KvService {
                 // The shorter form of the same, which also carries the shorter answer.
                 let command = Command::of(Write::Put { key: put.key, value, lease });
                 let written = caller.write(command).await;
-                (written.map_err(|error| status::of(&error))?.revision, None, AnswerBytes::default())
+                (written?.revision, None, AnswerBytes::default())
             }
-            (value, lease) => match Self::alone(&caller, Op::Put(PutOp { value, lease, ..put })).await {
+            (value, lease) => match alone(&caller, Op::Put(PutOp { value, lease, ..put })).await {
                 Ok((revision, Some(OpOutcome::Put { revision: _, previous }), bytes)) => {
                     (revision, previous, bytes)
                 }
                 Ok(_) => return Err(mismatch()),
-                Err(error) => return Err(Self::put_status(&caller, error, lease.unwrap_or_default()).await),
+                Err(error) => return Err(put_status(&caller, error, lease.unwrap_or_default()).await),
             },
         };
         let header = Some(self.context.header(revision));
         Ok(counted(pb::PutResponse { header, prev_kv: prev_kv.map(convert::key_value) }, bytes))
     }
 
-    async fn delete_range(
-        &self,
-        request: Request<pb::DeleteRangeRequest>,
-    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+    async fn delete_range(&self, request: Request<pb::DeleteRangeRequest>) -> Reply<pb::DeleteRangeResponse> {
         let caller = self.context.caller(&request);
         let delete = convert::delete(request.into_inner())?;
         let (revision, count, previous, bytes) = match delete.keys {
             KeyRange::One(key) if !delete.want_previous => {
-                let written = caller.write(Command::of(Write::Delete { key })).await;
-                let outcome = written.map_err(|error| status::of(&error))?;
+                let outcome = caller.write(Command::of(Write::Delete { key })).await?;
                 let OutcomeResult::Deleted { count } = outcome.result else { return Err(mismatch()) };
                 (outcome.revision, count, Vec::new(), AnswerBytes::default())
             }
             keys @ (KeyRange::One(_) | KeyRange::From(_) | KeyRange::Between { .. }) => {
                 let delete = DeleteOp { keys, want_previous: delete.want_previous };
-                match Self::alone(&caller, Op::Delete(delete)).await.map_err(|error| status::of(&error))? {
+                match alone(&caller, Op::Delete(delete)).await? {
                     (revision, Some(OpOutcome::Deleted { revision: _, count, previous }), bytes) => {
                         (revision, count, previous, bytes)
                     }
@@ -130,27 +113,22 @@ impl Kv for KvService {
         Ok(counted(response.await?, bytes))
     }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
         let caller = self.context.caller(&request);
         let request = request.into_inner();
         let consistency = consistency(convert::may_be_behind(&request));
         let txn = convert::txn(request, caller.limits().max_txn_ops)?;
-        let done = caller.txn(txn, None, consistency).await;
-        let (revision, mut done) = done.map_err(|error| status::of(&error))?;
+        let (revision, mut done) = caller.txn(txn, None, consistency).await?;
         let bytes = std::mem::take(&mut done.counted);
         let header = self.context.header(revision);
         let response = aside(bytes.count(), move || convert::txn_response(header, done)).await?;
         Ok(counted(response, bytes))
     }
 
-    async fn compact(
-        &self,
-        request: Request<pb::CompactionRequest>,
-    ) -> Result<Response<pb::CompactionResponse>, Status> {
+    async fn compact(&self, request: Request<pb::CompactionRequest>) -> Reply<pb::CompactionResponse> {
         let caller = self.context.caller(&request);
         let pb::CompactionRequest { revision, physical } = request.into_inner();
-        let compacted = caller.compact(revision, physical).await;
-        let revision = compacted.map_err(|error| status::of(&error))?;
+        let revision = caller.compact(revision, physical).await?;
         Ok(Response::new(pb::CompactionResponse { header: Some(self.context.header(revision)) }))
     }
 }

@@ -12,7 +12,8 @@ use kvorum_etcd_proto::etcdserverpb::lease_server::Lease;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Context, counted, leader, status};
+use super::context::{Reply, Services};
+use super::{Context, counted, leader};
 use crate::etcd_api::interceptor::demands_leader;
 use crate::service::{Caller, LeaseRenewed};
 
@@ -21,26 +22,12 @@ const RENEWALS_TOGETHER: usize = 1_024;
 /// How often that may be under way: the next ones are read while the log takes the first.
 const RENEWALS_AHEAD: usize = 2;
 
-pub(super) struct LeaseService {
-    context: Arc<Context>,
-}
-
-impl LeaseService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-}
-
 #[tonic::async_trait]
-impl Lease for LeaseService {
-    async fn lease_grant(
-        &self,
-        request: Request<pb::LeaseGrantRequest>,
-    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+impl Lease for Services {
+    async fn lease_grant(&self, request: Request<pb::LeaseGrantRequest>) -> Reply<pb::LeaseGrantResponse> {
         let caller = self.context.caller(&request);
         let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
-        let granted = caller.lease_grant(id, ttl).await;
-        let granted = granted.map_err(|error| status::of(&error))?;
+        let granted = caller.lease_grant(id, ttl).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(self.context.header(granted.revision)),
             id: granted.id,
@@ -49,13 +36,9 @@ impl Lease for LeaseService {
         }))
     }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<pb::LeaseRevokeRequest>,
-    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+    async fn lease_revoke(&self, request: Request<pb::LeaseRevokeRequest>) -> Reply<pb::LeaseRevokeResponse> {
         let caller = self.context.caller(&request);
-        let revoked = caller.lease_revoke(request.into_inner().id).await;
-        let revision = revoked.map_err(|error| status::of(&error))?;
+        let revision = caller.lease_revoke(request.into_inner().id).await?;
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(self.context.header(revision)) }))
     }
 
@@ -64,7 +47,7 @@ impl Lease for LeaseService {
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Reply<Self::LeaseKeepAliveStream> {
         let needs_leader = demands_leader(request.metadata().as_ref());
         let (context, caller) = (Arc::clone(&self.context), self.context.caller(&request));
         // Only requests that have arrived already, so that a single one does not wait.
@@ -78,11 +61,10 @@ impl Lease for LeaseService {
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Reply<pb::LeaseTimeToLiveResponse> {
         let caller = self.context.caller(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let known = caller.lease_time_to_live(id, keys).await;
-        let known = known.map_err(|error| status::of(&error))?;
+        let known = caller.lease_time_to_live(id, keys).await?;
         let answer = pb::LeaseTimeToLiveResponse {
             header: Some(self.context.header(known.revision)),
             id,
@@ -93,12 +75,8 @@ impl Lease for LeaseService {
         Ok(counted(answer, known.counted))
     }
 
-    async fn lease_leases(
-        &self,
-        request: Request<pb::LeaseLeasesRequest>,
-    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let found = self.context.caller(&request).leases().await;
-        let (revision, ids) = found.map_err(|error| status::of(&error))?;
+    async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Reply<pb::LeaseLeasesResponse> {
+        let (revision, ids) = self.context.caller(&request).leases().await?;
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(self.context.header(revision)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id }).collect(),
@@ -128,7 +106,7 @@ fn renewals(
         }
         let renewed = caller.lease_keep_all_alive(&ids).await;
         let responses = ids.into_iter().zip(renewed).map(|(id, renewed)| {
-            let LeaseRenewed { revision: _, ttl } = renewed.map_err(|error| status::of(&error))?;
+            let LeaseRenewed { revision: _, ttl } = renewed?;
             Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })
         });
         responses.chain(broken).collect()

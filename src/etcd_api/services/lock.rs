@@ -1,30 +1,19 @@
 //! The lock service: a lock is held by the oldest key under its name.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvorum_etcd_proto::v3lockpb as pb;
 use kvorum_etcd_proto::v3lockpb::lock_server::Lock;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
+use super::context::{Reply, Services};
+use super::status;
 use super::turn::{self, Contender};
-use super::{Context, status};
 use crate::command::{Command, Write};
 use crate::etcd_api::envelope::Envelope;
 
-pub(super) struct LockService {
-    context: Arc<Context>,
-}
-
-impl LockService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-}
-
 #[tonic::async_trait]
-impl Lock for LockService {
-    async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
+impl Lock for Services {
+    async fn lock(&self, request: Request<pb::LockRequest>) -> Reply<pb::LockResponse> {
         let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
@@ -36,10 +25,7 @@ impl Lock for LockService {
         }))
     }
 
-    async fn unlock(
-        &self,
-        request: Request<pb::UnlockRequest>,
-    ) -> Result<Response<pb::UnlockResponse>, Status> {
+    async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Reply<pb::UnlockResponse> {
         let caller = self.context.caller(&request);
         let key = request.into_inner().key;
         if key.is_empty() {

@@ -4,8 +4,6 @@
 //! nothing to defragment: space that is no longer needed is given back by itself. Hashes are of
 //! the history of changes, and comparable between nodes alone.
 
-use std::sync::Arc;
-
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use kvorum_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -13,8 +11,8 @@ use kvorum_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::status::allowed;
-use super::{Context, snapshot, status};
+use super::context::{Reply, Services};
+use super::{snapshot, status};
 use crate::command::{Alarm, AlarmKind};
 use crate::error::Error;
 use crate::etcd_api::ETCD_LEVEL;
@@ -23,45 +21,29 @@ use crate::service::Caller;
 /// The compacted revision where there was no compaction.
 const NEVER_COMPACTED: i64 = -1;
 
-pub(super) struct MaintenanceService {
-    context: Arc<Context>,
+/// The revision, and the raised alarms of `kind`, or all of them.
+async fn alarms(caller: &Caller, kind: Option<AlarmKind>) -> Result<(i64, Vec<Alarm>), Status> {
+    let (revision, mut alarms) = caller.alarms().await?;
+    alarms.retain(|alarm| kind.is_none_or(|kind| alarm.kind == kind));
+    Ok((revision, alarms))
 }
 
-impl MaintenanceService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
+/// Raises or disarms `alarm`. Answers the revision, and the alarm if it is or was raised.
+async fn set_alarm(caller: &Caller, alarm: Alarm, action: AlarmAction) -> Result<(i64, Vec<Alarm>), Status> {
+    let raised = action == AlarmAction::Activate;
+    let (revision, was_raised) = caller.set_alarm(alarm, raised).await?;
+    Ok((revision, if raised || was_raised { vec![alarm] } else { Vec::new() }))
+}
 
-    /// The revision, and the raised alarms of `kind`, or all of them.
-    async fn alarms(caller: &Caller, kind: Option<AlarmKind>) -> Result<(i64, Vec<Alarm>), Status> {
-        let listed = caller.alarms().await;
-        let (revision, mut alarms) = listed.map_err(|error| status::of(&error))?;
-        alarms.retain(|alarm| kind.is_none_or(|kind| alarm.kind == kind));
-        Ok((revision, alarms))
+/// Checks a downgrade to `version`; answers the version that the cluster has.
+fn downgrade_to(version: &str) -> Result<String, Status> {
+    let target = minor_version(version)
+        .ok_or_else(|| Status::invalid_argument("etcdserver: wrong downgrade target version format"))?;
+    let (major, minor) = minor_version(ETCD_LEVEL).expect("the level that is served is a version");
+    if minor.checked_sub(1).map(|below| (major, below)) != Some(target) {
+        return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
     }
-
-    /// Raises or disarms `alarm`. Answers the revision, and the alarm if it is or was raised.
-    async fn set_alarm(
-        caller: &Caller,
-        alarm: Alarm,
-        action: AlarmAction,
-    ) -> Result<(i64, Vec<Alarm>), Status> {
-        let raised = action == AlarmAction::Activate;
-        let set = caller.set_alarm(alarm, raised).await;
-        let (revision, was_raised) = set.map_err(|error| status::of(&error))?;
-        Ok((revision, if raised || was_raised { vec![alarm] } else { Vec::new() }))
-    }
-
-    /// Checks a downgrade to `version`; answers the version that the cluster has.
-    fn downgrade_to(version: &str) -> Result<String, Status> {
-        let target = minor_version(version)
-            .ok_or_else(|| Status::invalid_argument("etcdserver: wrong downgrade target version format"))?;
-        let (major, minor) = minor_version(ETCD_LEVEL).expect("the level that is served is a version");
-        if minor.checked_sub(1).map(|below| (major, below)) != Some(target) {
-            return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
-        }
-        Ok(format!("{major}.{minor}"))
-    }
+    Ok(format!("{major}.{minor}"))
 }
 
 /// The kind that a client names; none is any or no alarm.
@@ -119,19 +101,19 @@ fn fold(hash: u64) -> u32 {
 }
 
 #[tonic::async_trait]
-impl Maintenance for MaintenanceService {
-    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+impl Maintenance for Services {
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
         let caller = self.context.caller(&request);
         let pb::AlarmRequest { action, member_id: member, alarm } = *request.get_ref();
         let action =
             AlarmAction::try_from(action).map_err(|_| Status::unknown("etcdserver: unknown method"))?;
         let kind = alarm_kind(alarm)?;
         let (revision, alarms) = match (action, kind) {
-            (AlarmAction::Get, kind) => Self::alarms(&caller, kind).await?,
+            (AlarmAction::Get, kind) => alarms(&caller, kind).await?,
             (AlarmAction::Activate | AlarmAction::Deactivate, kind) => {
-                allowed(caller.may_manage().await)?;
+                caller.may_manage().await?;
                 match kind {
-                    Some(kind) => Self::set_alarm(&caller, Alarm { kind, member }, action).await?,
+                    Some(kind) => set_alarm(&caller, Alarm { kind, member }, action).await?,
                     // No alarm is none to be raised or disarmed.
                     None => (self.context.service().revision(), Vec::new()),
                 }
@@ -144,11 +126,8 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    async fn status(
-        &self,
-        request: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusResponse>, Status> {
-        let mine = allowed(self.context.caller(&request).status().await)?;
+    async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
+        let mine = self.context.caller(&request).status().await?;
         let no_leader = mine.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.context.service().known_alarms();
         let by_disk = quota(mine.data_bytes, mine.disk_free_bytes, mine.disk_reserve_bytes);
@@ -175,28 +154,22 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    async fn defragment(
-        &self,
-        request: Request<pb::DefragmentRequest>,
-    ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        allowed(self.context.caller(&request).may_operate().await)?;
+    async fn defragment(&self, request: Request<pb::DefragmentRequest>) -> Reply<pb::DefragmentResponse> {
+        self.context.caller(&request).may_operate().await?;
         // etcd answers without a header too.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        let hashed = allowed(self.context.caller(&request).hash_at(0).await)?;
+    async fn hash(&self, request: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
+        let hashed = self.context.caller(&request).hash_at(0).await?;
         let header = Some(self.context.header(hashed.revision));
         Ok(Response::new(pb::HashResponse { header, hash: fold(hashed.hash) }))
     }
 
-    async fn hash_kv(
-        &self,
-        request: Request<pb::HashKvRequest>,
-    ) -> Result<Response<pb::HashKvResponse>, Status> {
+    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Reply<pb::HashKvResponse> {
         let caller = self.context.caller(&request);
         let asked = request.into_inner().revision;
-        let hashed = allowed(caller.hash_at(asked).await)?;
+        let hashed = caller.hash_at(asked).await?;
         let header = match asked {
             // Both of the same moment.
             0 => self.context.header(hashed.revision),
@@ -212,20 +185,14 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = BoxStream<pb::SnapshotResponse>;
 
-    async fn snapshot(
-        &self,
-        request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let export = allowed(self.context.caller(&request).etcd_export().await)?;
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Reply<Self::SnapshotStream> {
+        let export = self.context.caller(&request).etcd_export().await?;
         Ok(Response::new(snapshot::stream(export)))
     }
 
-    async fn move_leader(
-        &self,
-        request: Request<pb::MoveLeaderRequest>,
-    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+    async fn move_leader(&self, request: Request<pb::MoveLeaderRequest>) -> Reply<pb::MoveLeaderResponse> {
         let caller = self.context.caller(&request);
-        allowed(caller.may_manage().await)?;
+        caller.may_manage().await?;
         if !self.context.service().is_leader() {
             return Err(Status::failed_precondition("etcdserver: not leader"));
         }
@@ -244,16 +211,13 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    async fn downgrade(
-        &self,
-        request: Request<pb::DowngradeRequest>,
-    ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        allowed(self.context.caller(&request).may_manage().await)?;
+    async fn downgrade(&self, request: Request<pb::DowngradeRequest>) -> Reply<pb::DowngradeResponse> {
+        self.context.caller(&request).may_manage().await?;
         let request = request.into_inner();
         let version = match DowngradeAction::try_from(request.action) {
-            Ok(DowngradeAction::Validate) => Self::downgrade_to(&request.version)?,
+            Ok(DowngradeAction::Validate) => downgrade_to(&request.version)?,
             Ok(DowngradeAction::Enable) => {
-                Self::downgrade_to(&request.version)?;
+                downgrade_to(&request.version)?;
                 return Err(Status::unimplemented(
                     "etcdserver: no etcd can read what a Kvorum node stores; move the data with a snapshot",
                 ));
@@ -274,9 +238,9 @@ mod tests {
 
     #[test]
     fn only_the_minor_version_below_can_be_gone_back_to() {
-        let refusal = |version: &str| MaintenanceService::downgrade_to(version).unwrap_err();
+        let refusal = |version: &str| downgrade_to(version).unwrap_err();
         for version in ["3.6", "3.6.0", "3.6.12", "3.6.0-rc.1", "3.6.1+meta"] {
-            assert_eq!(MaintenanceService::downgrade_to(version).unwrap(), "3.7", "{version:?}");
+            assert_eq!(downgrade_to(version).unwrap(), "3.7", "{version:?}");
         }
         for version in ["3.7", "3.7.0", "3.5.0", "3.8.0", "2.6.0", "4.6"] {
             let refusal = refusal(version);

@@ -39,6 +39,7 @@ use tonic::Response;
 use tonic::codegen::Service as _;
 use tonic::server::NamedService as _;
 
+use self::context::Services;
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
 use crate::edge::inflight::AnswerBytes;
 
@@ -58,28 +59,21 @@ fn counted<T>(message: T, bytes: AnswerBytes) -> Response<T> {
 /// All services over `context`.
 pub fn all(context: &Arc<Context>) -> Dispatch {
     let limit = max_message_bytes(context.max_request_bytes());
-    let kv = Arc::new(kv::KvService::new(Arc::clone(context)));
-    let lease = lease::LeaseService::new(Arc::clone(context));
-    let lease = LeaseServer::new(lease).max_decoding_message_size(MAX_STREAMED_BYTES);
-    let watch = watch::WatchService::new(Arc::clone(context));
-    let watch = WatchServer::new(watch).max_decoding_message_size(MAX_STREAMED_BYTES);
-    let cluster = cluster::ClusterService::new(Arc::clone(context));
-    let cluster = ClusterServer::new(cluster).max_decoding_message_size(limit);
-    let maintenance = maintenance::MaintenanceService::new(Arc::clone(context));
-    let maintenance = MaintenanceServer::new(maintenance).max_decoding_message_size(limit);
-    let auth = AuthServer::new(auth::AuthService::new(Arc::clone(context))).max_decoding_message_size(limit);
-    let lock = lock::LockService::new(Arc::clone(context));
-    let lock = LockServer::new(lock).max_decoding_message_size(limit);
-    let election = election::ElectionService::new(Arc::clone(context));
-    let election = ElectionServer::new(election).max_decoding_message_size(limit);
-    let busiest = keys(kv, limit).with(watch::InParts(watch)).with(lease);
-    busiest.with(lock).with(election).with(cluster).with(maintenance).with(auth)
+    let all = || Services { context: Arc::clone(context) };
+    keys(Arc::new(all()), limit)
+        .with(watch::InParts(WatchServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES)))
+        .with(LeaseServer::new(all()).max_decoding_message_size(MAX_STREAMED_BYTES))
+        .with(LockServer::new(all()).max_decoding_message_size(limit))
+        .with(ElectionServer::new(all()).max_decoding_message_size(limit))
+        .with(ClusterServer::new(all()).max_decoding_message_size(limit))
+        .with(MaintenanceServer::new(all()).max_decoding_message_size(limit))
+        .with(AuthServer::new(all()).max_decoding_message_size(limit))
 }
 
 /// The service of keys, whose short calls are carried out the short way.
-fn keys(service: Arc<kv::KvService>, limit: usize) -> Dispatch {
+fn keys(service: Arc<Services>, limit: usize) -> Dispatch {
     let general = KvServer::from_arc(Arc::clone(&service)).max_decoding_message_size(limit);
-    Dispatch::default().with_named(KvServer::<kv::KvService>::NAME, move |call| {
+    Dispatch::default().with_named(KvServer::<Services>::NAME, move |call| {
         if !unary::is_plain(call.headers()) {
             return general.clone().call(call);
         }

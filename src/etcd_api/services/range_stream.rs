@@ -12,7 +12,7 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use super::{Context, convert, counted, status};
+use super::{Context, convert, counted};
 use crate::keyspace::{KeyValue, RangeRequest};
 use crate::mvcc::RangeQuery;
 use crate::service::{Caller, Consistency};
@@ -38,7 +38,7 @@ pub(super) async fn start(
     let first = pages.next(consistency).await?;
     // One part is held while the client takes the one before it.
     let held = if pages.more { 2 * PART_BYTES } else { 0 };
-    let held = pages.caller.hold_answer(held).map_err(|error| status::of(&error))?;
+    let held = pages.caller.hold_answer(held)?;
     pages.caller = pages.caller.lasting();
     let parts = stream::try_unfold((Some(first), pages), async |(first, mut pages)| {
         let part = match first {
@@ -78,7 +78,7 @@ impl Pages {
             keys_only: self.request.keys_only,
             count_only: false,
         };
-        let page = self.caller.range(query, consistency).await.map_err(|error| status::of(&error))?;
+        let page = self.caller.range(query, consistency).await?;
         if self.revision == 0 {
             self.revision = page.revision;
             self.request.at = Some(page.at);
@@ -105,7 +105,7 @@ impl Pages {
         let keys = last.map_or_else(|| self.request.keys.clone(), |item| self.request.keys.after(&item.key));
         let request = RangeRequest { at: self.request.at, count_only: true, ..RangeRequest::of(keys) };
         let counted = self.caller.read(request, Consistency::Local).await;
-        Ok(counted.map_err(|error| status::of(&error))?.1.count)
+        Ok(counted?.1.count)
     }
 }
 
@@ -116,8 +116,7 @@ async fn whole(
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
-    let read = caller.read(request, consistency).await;
-    let (revision, mut found) = read.map_err(|error| status::of(&error))?;
+    let (revision, mut found) = caller.read(request, consistency).await?;
     let all = std::mem::take(&mut found.counted);
     let mut parts = VecDeque::new();
     let mut part = Vec::new();

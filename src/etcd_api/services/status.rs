@@ -63,11 +63,6 @@ pub(super) fn of(error: &Error) -> Status {
     Status::new(code, message)
 }
 
-/// The answer of the service, or the status that etcd would answer for its error.
-pub(super) fn allowed<T>(answer: Result<T, Error>) -> Result<T, Status> {
-    answer.map_err(|error| of(&error))
-}
-
 /// Clients log in again, or go on without, by exactly these words.
 fn of_access(refusal: AccessRefusal, error: &Error) -> Status {
     let (code, message) = match refusal {
@@ -141,4 +136,10 @@ pub(super) fn lease_provided() -> Status {
 
 pub(super) fn too_many_operations() -> Status {
     of(&Error::TooManyOperations { count: 0, limit: 0 })
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        of(&error)
+    }
 }

@@ -22,6 +22,7 @@ use tonic::codegen::{BoxFuture, BoxStream, Service as TowerService, http};
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::context::{Reply, Services};
 use super::{Context, convert, leader, status};
 use crate::etcd_api::interceptor::demands_leader;
 use crate::keyspace::{KeyRange, KeyValue, Record};
@@ -38,10 +39,10 @@ const LARGE_EVENTS: usize = 1_000;
 
 /// The service behind `server`, whose large messages are encoded as their clients take them.
 #[derive(Clone)]
-pub(super) struct InParts(pub(super) WatchServer<WatchService>);
+pub(super) struct InParts(pub(super) WatchServer<Services>);
 
 impl NamedService for InParts {
-    const NAME: &'static str = <WatchServer<WatchService> as NamedService>::NAME;
+    const NAME: &'static str = <WatchServer<Services> as NamedService>::NAME;
 }
 
 impl TowerService<http::Request<Body>> for InParts {
@@ -65,24 +66,11 @@ impl TowerService<http::Request<Body>> for InParts {
     }
 }
 
-pub(super) struct WatchService {
-    context: Arc<Context>,
-}
-
-impl WatchService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-}
-
 #[tonic::async_trait]
-impl Watch for WatchService {
+impl Watch for Services {
     type WatchStream = BoxStream<pb::WatchResponse>;
 
-    async fn watch(
-        &self,
-        request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<Streaming<pb::WatchRequest>>) -> Reply<Self::WatchStream> {
         let needs_leader = demands_leader(request.metadata().as_ref());
         let aside = Aside::default();
         let watching = Watching {
