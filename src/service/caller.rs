@@ -112,7 +112,7 @@ enum Token {
     /// One that says itself whose it is.
     Signed {
         text: String,
-        /// The things that it says, once they were looked at; `None` if it is not valid.
+        /// Its claims, once they were looked at; `None` if it is not valid.
         claims: OnceLock<Option<Arc<Claims>>>,
         by: SignedTokens,
     },

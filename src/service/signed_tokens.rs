@@ -52,7 +52,7 @@ impl SignedTokens {
         self.sign(name, revision).unwrap()
     }
 
-    /// The things that a token says; `None` if it is not valid, or not any more.
+    /// The claims of a token; `None` if it is not valid, or not any more.
     pub(super) fn read(&self, token: &str) -> Option<Arc<Claims>> {
         let tag: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let claims = if let Some(known) = self.0.good.get(&tag) {
