@@ -11,6 +11,7 @@ use super::{Fixture, Setup, eventually, limits, options};
 use crate::config::Limits;
 use crate::network::server::Patience;
 use crate::network::{bind, start, start_peer};
+use crate::service::peers::PATHS;
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
@@ -52,7 +53,9 @@ fn requests_beyond_the_bound_are_refused_at_once_and_status_calls_are_not() {
         let answer = t.call(method, path, body);
         answer.error(429, "overloaded");
         assert_eq!(answer.header("retry-after"), Some("1"), "{path}");
+        assert_eq!(answer.json()["error"]["details"]["bound"], "requests", "{path}");
     }
+    assert_eq!(t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="requests"}"#), 14);
     // Others live by these.
     for (method, path, status) in [
         ("DELETE", "/v1/kv/k", 200),
@@ -74,6 +77,16 @@ fn requests_beyond_the_bound_are_refused_at_once_and_status_calls_are_not() {
 }
 
 #[test]
+fn members_calls_are_answered_as_ever_while_clients_have_all_places_and_bytes() {
+    let t = Fixture::limited(Limits { max_inflight_requests: 1, max_inflight_bytes: 1, ..limits() });
+    let answers = || PATHS.map(|path| t.call("POST", path, "{}").status);
+    let before = answers();
+    let _waiting = begin_write(&t);
+    t.call("PUT", "/v1/kv/k", "v").error(429, "overloaded");
+    assert!(answers() == before && !before.contains(&429), "{before:?}");
+}
+
+#[test]
 fn bodies_beyond_the_bound_are_refused_before_they_are_read() {
     let t = Fixture::limited(Limits { max_inflight_bytes: 1000, ..limits() });
     let mut announced = t.client();
@@ -83,6 +96,7 @@ fn bodies_beyond_the_bound_are_refused_before_they_are_read() {
     chunked.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3e9\r\n");
     chunked.send(&[b'v'; 1001]);
     chunked.answer(false).unwrap().error(429, "overloaded");
+    assert_eq!(t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="memory"}"#), 2);
     assert_eq!(t.revision(), 1);
     assert_eq!(t.call("PUT", "/v1/kv/k", &"v".repeat(1000)).status, 201, "nothing stayed counted");
 }
