@@ -5,6 +5,7 @@
 #   ./torture.sh --duration 60 --seed 7       repeats the faults of a seed
 #   ./torture.sh --faults kill-leader,one-way only these
 #   ./torture.sh --restores 60                more moments out of the cluster's archive
+#   ./torture.sh --each 1                     each fault once by itself
 #   ./torture.sh rot --runs 500 --ledger FILE bits flip in many short runs, which a next call continues
 #   ./torture.sh mutants                      builds that have a planted bug must be caught
 #   ./torture.sh check FOLDER                 judges a recorded run again

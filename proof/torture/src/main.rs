@@ -72,6 +72,12 @@ struct Common {
     /// it [default: all, or for each planted bug those that can show it]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<String>,
+    /// In place of random faults for a duration: each one by itself so many times, with a recovery after each
+    #[arg(long, value_name = "TIMES")]
+    each: Option<usize>,
+    /// Disks say that they have synced and have not, so that a loss of power must break a promise
+    #[arg(long, conflicts_with = "ledger")]
+    lying_disks: bool,
     /// Whether nodes ask who calls, and clients are users [default: by the seed]
     #[arg(long)]
     users: Option<bool>,
@@ -383,7 +389,7 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
     let has_tls = common.tls.unwrap_or(is_guarded || faults == [Fault::ReplaceCertificate]);
     faults.retain(|fault| has_users || *fault != Fault::TakeRight);
     faults.retain(|fault| has_tls || *fault != Fault::ReplaceCertificate);
-    let command = format!(
+    let mut command = format!(
         "./torture.sh --seed {seed} --nodes {nodes} --duration {} --clients {} --pause {} --restores {} --users {has_users} --tls {has_tls} --faults {}",
         common.duration,
         common.clients,
@@ -391,6 +397,8 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
         common.restores,
         names.join(",")
     );
+    command.extend(common.each.map(|times| format!(" --each {times}")));
+    command.extend(common.lying_disks.then_some(" --lying-disks"));
     warn(&format!("seed {seed}; repeat with: {command}"));
     let plan = Plan {
         binary: common.binary.clone(),
@@ -398,7 +406,9 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
         folder,
         nodes,
         seed,
-        duration: Duration::from_secs(common.duration),
+        duration: Duration::from_secs(if common.each.is_some() { 0 } else { common.duration }),
+        each: common.each,
+        lying_disks: common.lying_disks,
         faults,
         has_users,
         has_tls,

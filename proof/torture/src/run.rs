@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::check;
 use crate::cluster::{Cluster, HarnessError, IMAGE_BYTES, Settings, image_disks_work};
-use crate::fault::{Company, Fault, Nemesis, SafeRevision};
+use crate::fault::{Fault, Nemesis};
 use crate::history::{History, Nanos, NodeState, Outcome};
 use crate::ledger::{Entry, Restored};
 use crate::record::{Clock, RecordError};
@@ -50,6 +50,10 @@ pub struct Plan {
     pub seed: u64,
     /// How long faults go on.
     pub duration: Duration,
+    /// How often each fault is done by itself, in place of random ones.
+    pub each: Option<usize>,
+    /// True if disks say that they have synced and have not.
+    pub lying_disks: bool,
     /// Which faults.
     pub faults: Vec<Fault>,
     /// True if nodes ask who calls.
@@ -154,14 +158,13 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
     let options = Options { clients, pause, has_users, dialer: cluster.dialer(), ..Options::default() };
     let mut clients = Clients::start(cluster.endpoints().borrow().clone(), &options, clock, of_clients);
 
-    let company = Company::default().needing(safe_revision(&clients)).joining(clients.shared());
-    let mut nemesis = Nemesis::new(plan.faults.clone(), company);
+    let mut nemesis = Nemesis::new(plan.faults.clone(), clients.shared());
     let mut broken = Vec::new();
     let early = (plan.restores / EARLY_RESTORES).min(plan.duration.as_secs() / EARLY_SECONDS);
     let restoring = Arc::clone(&restorer).meanwhile(early, plan.duration, of_restores.fork());
     let restoring = tokio::spawn(restoring);
-    let until = Instant::now() + plan.duration;
-    let outcome = inflict(&mut nemesis, &mut cluster, &clients, until, &mut of_faults).await;
+    let outcome =
+        clients.follow(cluster.endpoints(), inflict(plan, &mut nemesis, &mut cluster, &mut of_faults)).await;
     let is_whole = outcome.is_ok();
     if let Err(error) = outcome {
         broken.push(problem("recovery", format!("the cluster did not recover: {error}")));
@@ -228,6 +231,7 @@ fn settings(plan: &Plan, begun: Instant) -> Result<Settings, RunError> {
         settings = settings.with_users();
     }
     settings.has_tls = plan.has_tls;
+    settings.lying_disks = plan.lying_disks;
     settings.begun = begun;
     settings.seed = plan.seed;
     settings.preload.clone_from(&plan.preload);
@@ -248,21 +252,22 @@ fn say(text: &str) {
     eprintln!("{text}");
 }
 
-/// Everything above it is still needed by watchers that must see all.
-fn safe_revision(clients: &Clients) -> SafeRevision {
-    let seen = clients.seen();
-    Arc::new(move || Some(seen.safe_revision()).filter(|revision| *revision > 1))
-}
-
-/// Lets faults happen, and tells the clients which nodes there are meanwhile.
+/// Lets the faults of the plan happen.
 async fn inflict(
+    plan: &Plan,
     nemesis: &mut Nemesis,
     cluster: &mut Cluster,
-    clients: &Clients,
-    until: Instant,
     dice: &mut Dice,
 ) -> Result<(), HarnessError> {
-    clients.follow(cluster.endpoints(), nemesis.run(cluster, until, dice)).await.map(drop)
+    let Some(times) = plan.each else {
+        return nemesis.run(cluster, Instant::now() + plan.duration, dice).await;
+    };
+    for fault in plan.faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, times)) {
+        nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
+        say(&format!("{}: recovered", fault.name()));
+    }
+    say(&format!("ends that faults allowed: {:?}", cluster.allowed_ends()));
+    Ok(())
 }
 
 /// Waits until nothing changes any more and reads what all nodes then hold.

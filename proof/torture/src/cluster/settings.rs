@@ -1,13 +1,8 @@
 //! How a cluster under torture is made.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
-
-use super::error::HarnessError;
-
-/// The name of the library that is loaded into nodes.
-const PRELOAD: &str = "libkvorum_torture_preload.so";
 
 /// Room for a node's data, of which only what is used takes any. Nodes keep an eighth of such a disk
 /// free, which must be much more than their databases reserve at once.
@@ -125,14 +120,5 @@ impl Settings {
 
     pub(crate) fn secret(&self) -> Option<String> {
         self.has_users.then(|| SECRET.to_owned())
-    }
-
-    /// The library that cargo has put beside the running program or into `deps` there.
-    pub fn find_preload() -> Result<PathBuf, HarnessError> {
-        let program = std::env::current_exe().map_err(HarnessError::io("finding the running program"))?;
-        let folders = program.ancestors().skip(1).take(2);
-        let places = folders.flat_map(|folder| [folder.join(PRELOAD), folder.join("deps").join(PRELOAD)]);
-        let missing = || HarnessError::Refused(format!("{PRELOAD} is not beside {}", program.display()));
-        places.into_iter().find(|path| Path::exists(path)).ok_or_else(missing)
     }
 }

@@ -1,6 +1,7 @@
 //! Carries out a plan, step by step, on the nodes that have its ranks.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_rig::dice::Dice;
@@ -8,14 +9,13 @@ use kvorum_rig::links::{CLIENTS, Link, RuleId};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::nemesis::Company;
 use super::plan::{Act, End, Plan, Rank};
 use crate::cluster::{Cluster, Counts, DiskFaults, HarnessError, Node, Way, WhenFull};
 use crate::flip::flip;
 use crate::history::{Nanos, NodeId};
 use crate::timeline::Mishap;
-use crate::workload::Recorded;
 use crate::workload::demands::{Demand, Findings, Scene};
+use crate::workload::{Recorded, Shared};
 
 /// How long calls of an operator may take.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
@@ -124,7 +124,7 @@ impl Ongoing {
     pub(super) async fn go_on(
         &mut self,
         cluster: &mut Cluster,
-        company: &Company,
+        shared: &Arc<Shared>,
         at_once: bool,
     ) -> Result<(), HarnessError> {
         while let Some(step) = self.plan.steps.get(self.next) {
@@ -134,7 +134,7 @@ impl Ongoing {
             }
             let act = step.act.clone();
             let now = cluster.now();
-            match self.carry_out(cluster, &act, company).await? {
+            match self.carry_out(cluster, &act, shared).await? {
                 Done::Yes => {
                     self.begun_at.get_or_insert(now);
                     self.next += 1;
@@ -167,7 +167,7 @@ impl Ongoing {
         &mut self,
         cluster: &mut Cluster,
         act: &Act,
-        company: &Company,
+        shared: &Arc<Shared>,
     ) -> Result<Done, HarnessError> {
         match act {
             Act::Kill(rank) => self.on_node(cluster, *rank, Node::kill)?,
@@ -187,7 +187,7 @@ impl Ongoing {
                 self.id(*rank).map_or(Ok(()), |id| cluster.replace_certificates(id))?;
             }
             Act::RevokeCertificates => cluster.revoke_former_certificates()?,
-            Act::Begin(demand, seed) => self.look(cluster, company, demand.clone(), Dice::new(*seed)),
+            Act::Begin(demand, seed) => self.look(cluster, shared, demand.clone(), Dice::new(*seed)),
             Act::Await => return Ok(self.hear().await),
             Act::Lay { links, effect } => self.rules.push(cluster.links().lay(self.ids(links), *effect)),
             Act::LiftAll => self.rules.drain(..).for_each(|rule| cluster.links().lift(rule)),
@@ -202,7 +202,7 @@ impl Ongoing {
                 self.ask(cluster, *through, "/v1/leader/transfer", to);
             }
             Act::Snapshot(rank) => self.ask(cluster, *rank, "/v1/snapshot", String::new()),
-            Act::Compact(rank) => self.compact(cluster, *rank, company.safe_revision()),
+            Act::Compact(rank) => self.compact(cluster, *rank, shared.safe_revision()),
             Act::Replace { rank, at_once, linger } => {
                 let way = if *at_once { Way::AtOnce } else { Way::OneByOne };
                 return self.replace(cluster, *rank, way, *linger);
@@ -324,10 +324,9 @@ impl Ongoing {
     }
 
     /// Lets clients look whether something holds.
-    fn look(&mut self, cluster: &Cluster, company: &Company, demand: Demand, dice: Dice) {
-        let Some(shared) = company.shared() else { return };
+    fn look(&mut self, cluster: &Cluster, shared: &Arc<Shared>, demand: Demand, dice: Dice) {
         let nodes = self.order.iter().filter_map(|id| cluster.node(*id)).map(Node::inner).collect();
-        let scene = Scene { nodes, shared, safe_revision: company.safe_revision(), dice };
+        let scene = Scene { nodes, shared: Arc::clone(shared), safe_revision: shared.safe_revision(), dice };
         self.looking.push(tokio::spawn(demand.look(scene)));
     }
 

@@ -16,7 +16,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::nemesis::{Abilities, Company, Nemesis, SafeRevision};
+pub use self::nemesis::Nemesis;
 use crate::timeline::Kind;
 
 /// All faults.

@@ -10,7 +10,7 @@ use super::Fault;
 use super::act::Ongoing;
 use super::draw;
 use super::plan::{Act, Plan};
-use crate::cluster::{Cluster, HarnessError};
+use crate::cluster::{Cluster, HarnessError, Settings};
 use crate::history::NodeId;
 use crate::timeline::Mishap;
 use crate::workload::demands::Demand;
@@ -21,102 +21,37 @@ const LOOK: Duration = Duration::from_millis(15);
 /// How long a cluster that is whole may take to recover.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
-/// Tells up to which revision history may be compacted, if any.
-pub type SafeRevision = Arc<dyn Fn() -> Option<i64> + Send + Sync>;
-
-/// The faults that the machine allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that do not exclude one another")]
-pub struct Abilities {
-    /// Disks can lose power and be full.
-    pub image_disks: bool,
-    /// Calls of the nodes can be interposed.
-    pub preload: bool,
-    /// Nodes archive everything.
-    pub archive: bool,
-    /// There are clients who can look whether something holds.
-    pub clients: bool,
-    /// Nodes ask who calls.
-    pub users: bool,
-    /// All links speak TLS.
-    pub tls: bool,
-}
-
-impl Abilities {
-    /// The abilities that a cluster was made with, with or without clients.
-    pub fn of(cluster: &Cluster, clients: bool) -> Self {
-        let settings = cluster.settings();
-        Self {
-            image_disks: settings.image_bytes.is_some(),
-            preload: settings.preload.is_some(),
-            archive: settings.archive.is_some(),
-            clients,
-            users: settings.has_users,
-            tls: settings.has_tls,
-        }
-    }
-
-    fn allow(self, plan: &Plan) -> bool {
-        plan.steps.iter().all(|step| match &step.act {
-            Act::LosePower(..) | Act::FillDisk(..) => self.image_disks,
-            Act::BreakDisk(_, faults) if faults.archive.is_some() => self.preload && self.archive,
-            Act::BreakDisk(..) | Act::ShiftClock(..) => self.preload,
-            Act::Begin(Demand::Rights { .. }, _) => self.clients && self.users,
-            Act::ReplaceCertificates(_) | Act::RevokeCertificates => self.tls,
-            Act::Begin(..) | Act::Await => self.clients,
-            Act::Kill(_)
-            | Act::Terminate(_)
-            | Act::LetRun(_)
-            | Act::Pause(_)
-            | Act::Resume(_)
-            | Act::Lay { .. }
-            | Act::LiftAll
-            | Act::Reset(_)
-            | Act::MendDisks
-            | Act::ShiftClocksBack
-            | Act::Transfer { .. }
-            | Act::Snapshot(_)
-            | Act::Compact(_)
-            | Act::Replace { .. }
-            | Act::Wipe(_)
-            | Act::LoseData(_)
-            | Act::NoteLog(_)
-            | Act::CompareLog(_)
-            | Act::Flip { .. } => true,
-        })
-    }
-}
-
-/// The clients that work on the cluster meanwhile.
-#[derive(Default)]
-pub struct Company {
-    safe_revision: Option<SafeRevision>,
-    shared: Option<Arc<Shared>>,
-}
-
-impl Company {
-    /// Adds readers that need all history above a revision. Without it, nothing is
-    /// compacted.
-    #[must_use]
-    pub fn needing(self, safe_revision: SafeRevision) -> Self {
-        Self { safe_revision: Some(safe_revision), ..self }
-    }
-
-    /// Adds the clients that those of a fault can join. Without them, there is no such
-    /// fault.
-    #[must_use]
-    pub fn joining(self, shared: Arc<Shared>) -> Self {
-        Self { shared: Some(shared), ..self }
-    }
-
-    /// Up to which revision history may be compacted now.
-    pub(super) fn safe_revision(&self) -> Option<i64> {
-        self.safe_revision.as_ref().and_then(|safe| safe())
-    }
-
-    pub(super) fn shared(&self) -> Option<Arc<Shared>> {
-        self.shared.clone()
-    }
+/// True if a cluster was made with all that a plan needs.
+fn is_possible(plan: &Plan, settings: &Settings) -> bool {
+    let has_preload = settings.preload.is_some();
+    plan.steps.iter().all(|step| match &step.act {
+        Act::LosePower(..) | Act::FillDisk(..) => settings.image_bytes.is_some(),
+        Act::BreakDisk(_, faults) if faults.archive.is_some() => has_preload && settings.archive.is_some(),
+        Act::BreakDisk(..) | Act::ShiftClock(..) => has_preload,
+        Act::Begin(Demand::Rights { .. }, _) => settings.has_users,
+        Act::ReplaceCertificates(_) | Act::RevokeCertificates => settings.has_tls,
+        Act::Begin(..)
+        | Act::Await
+        | Act::Kill(_)
+        | Act::Terminate(_)
+        | Act::LetRun(_)
+        | Act::Pause(_)
+        | Act::Resume(_)
+        | Act::Lay { .. }
+        | Act::LiftAll
+        | Act::Reset(_)
+        | Act::MendDisks
+        | Act::ShiftClocksBack
+        | Act::Transfer { .. }
+        | Act::Snapshot(_)
+        | Act::Compact(_)
+        | Act::Replace { .. }
+        | Act::Wipe(_)
+        | Act::LoseData(_)
+        | Act::NoteLog(_)
+        | Act::CompareLog(_)
+        | Act::Flip { .. } => true,
+    })
 }
 
 /// Some plans that overlap, and what comes after them.
@@ -132,7 +67,8 @@ pub(super) struct Round {
 /// The source of all faults.
 pub struct Nemesis {
     faults: Vec<Fault>,
-    company: Company,
+    /// The state of the clients, whom those of a fault join.
+    shared: Arc<Shared>,
     ongoing: Vec<Ongoing>,
     mishaps: Vec<Mishap>,
     recorded: Recorded,
@@ -141,9 +77,9 @@ pub struct Nemesis {
 
 impl Nemesis {
     /// Does these faults and no others.
-    pub fn new(faults: Vec<Fault>, company: Company) -> Self {
+    pub fn new(faults: Vec<Fault>, shared: Arc<Shared>) -> Self {
         let (ongoing, mishaps, recorded) = (Vec::new(), Vec::new(), Recorded::default());
-        Self { faults, company, ongoing, mishaps, recorded, skipped: BTreeMap::new() }
+        Self { faults, shared, ongoing, mishaps, recorded, skipped: BTreeMap::new() }
     }
 
     /// The records of clients that came with faults, and their demands that failed.
@@ -162,7 +98,7 @@ impl Nemesis {
     }
 
     /// Does one round of faults after the other until `until`, then makes everything
-    /// whole and waits until the cluster has recovered. Gives all that was done.
+    /// whole and waits until the cluster has recovered.
     ///
     /// # Errors
     /// When the cluster does not recover though everything is whole, or the harness
@@ -172,13 +108,12 @@ impl Nemesis {
         cluster: &mut Cluster,
         until: Instant,
         dice: &mut Dice,
-    ) -> Result<Vec<Mishap>, HarnessError> {
+    ) -> Result<(), HarnessError> {
         while Instant::now() < until && !self.faults.is_empty() {
             let round = draw_round(&self.faults, cluster.settings().nodes as usize, &mut dice.fork());
             self.play(cluster, round, until).await?;
         }
-        self.end(cluster).await?;
-        Ok(self.mishaps.clone())
+        self.end(cluster).await
     }
 
     /// Does one fault, makes everything whole and waits until the cluster has recovered.
@@ -223,12 +158,12 @@ impl Nemesis {
                 }
                 Ok(())
             }
-            None => self.recover(cluster).await,
+            None => self.finish(cluster).await,
         }
     }
 
     async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<(), HarnessError> {
-        if !Abilities::of(cluster, self.company.shared.is_some()).allow(&plan) {
+        if !is_possible(&plan, cluster.settings()) {
             *self.skipped.entry(plan.fault).or_default() += 1;
             return Ok(());
         }
@@ -246,7 +181,7 @@ impl Nemesis {
     /// Does what is due and notes what is over.
     async fn look(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
         for ongoing in &mut self.ongoing {
-            ongoing.go_on(cluster, &self.company, false).await?;
+            ongoing.go_on(cluster, &self.shared, false).await?;
         }
         cluster.tick().await?;
         self.note_what_is_over(cluster);
@@ -268,17 +203,13 @@ impl Nemesis {
             && (Instant::now() < end || self.ongoing.iter().any(Ongoing::is_looked_at))
         {
             for ongoing in &mut self.ongoing {
-                ongoing.go_on(cluster, &self.company, true).await?;
+                ongoing.go_on(cluster, &self.shared, true).await?;
             }
             cluster.tick().await?;
             self.note_what_is_over(cluster);
             tokio::time::sleep(LOOK).await;
         }
         cluster.settle(RECOVERY_LIMIT).await
-    }
-
-    async fn recover(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
-        self.finish(cluster).await
     }
 
     async fn end(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {

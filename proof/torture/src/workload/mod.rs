@@ -23,7 +23,7 @@ mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use kvorum_rig::dial::Dialer;
@@ -147,7 +147,6 @@ pub struct Clients {
     phase: tokio::sync::watch::Sender<Phase>,
     workers: Vec<JoinHandle<Recorded>>,
     watchers: Vec<JoinHandle<WatchLog>>,
-    seen: Vec<Arc<AtomicI64>>,
     patience: Duration,
     recorded: Recorded,
 }
@@ -161,18 +160,17 @@ impl Clients {
         let nodes: Vec<_> = endpoints.iter().map(|endpoint| endpoint.node).collect();
         let (endpoints, known) = tokio::sync::watch::channel(Arc::from(endpoints));
         let (phase, told) = tokio::sync::watch::channel(Phase::Work);
-        let shared = Shared::new(clock, options.limit, known, told).with_users(options.has_users);
-        let shared = Arc::new(shared.with_dialer(options.dialer.clone()));
+        let seen = (0..options.complete_watchers).map(|_| Arc::new(AtomicI64::new(1))).collect();
+        let (has_users, dialer) = (options.has_users, options.dialer.clone());
+        let shared = Shared { seen, has_users, dialer, ..Shared::new(clock, options.limit, known, told) };
+        let shared = Arc::new(shared);
         let crew = Crew::new(Arc::clone(&shared), options.registers, options.weights.clone(), options.pause);
         let crew = Arc::new(crew);
 
         let mut watchers = Vec::new();
-        let mut seen = Vec::new();
-        for (number, node) in nodes.iter().cycle().take(options.complete_watchers).enumerate() {
+        for (number, (node, seen)) in nodes.iter().cycle().zip(&shared.seen).enumerate() {
             let way = if number % 2 == 0 { Way::Grpc } else { Way::Http };
-            let place = Arc::new(AtomicI64::new(1));
-            seen.push(Arc::clone(&place));
-            let watcher = watch::complete(Arc::clone(&shared), dice.fork(), way, *node, place);
+            let watcher = watch::complete(Arc::clone(&shared), dice.fork(), way, *node, Arc::clone(seen));
             watchers.push(tokio::spawn(watcher));
         }
         let mut workers = Vec::new();
@@ -195,12 +193,7 @@ impl Clients {
         let bank_total = (options.clients > 0 && options.weights.bank > 0).then_some(txns::BANK_TOTAL);
         let recorded = Recorded { bank_total, ..Recorded::default() };
         let patience = options.patience;
-        Self { shared, endpoints, phase, workers, watchers, seen, patience, recorded }
-    }
-
-    /// Tells the clients which nodes there are from now on.
-    pub fn set_endpoints(&self, endpoints: Vec<Endpoint>) {
-        self.endpoints.send_replace(Arc::from(endpoints));
+        Self { shared, endpoints, phase, workers, watchers, patience, recorded }
     }
 
     /// Does something, and tells the clients meanwhile which nodes there are.
@@ -213,25 +206,11 @@ impl Clients {
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                Ok(()) = endpoints.changed() => self.set_endpoints(endpoints.borrow_and_update().clone()),
+                Ok(()) = endpoints.changed() => {
+                    self.endpoints.send_replace(Arc::from(endpoints.borrow_and_update().clone()));
+                }
             }
         }
-    }
-
-    /// The revision up to which all watchers of everything have seen all: nothing above it may
-    /// be compacted.
-    pub fn safe_revision(&self) -> i64 {
-        self.seen().safe_revision()
-    }
-
-    /// The same, to be asked for as long as the clients live.
-    pub fn seen(&self) -> Seen {
-        Seen { places: self.seen.clone(), shared: Arc::clone(&self.shared) }
-    }
-
-    /// The newest revision that any client was told of.
-    pub fn newest_revision(&self) -> i64 {
-        self.shared.newest.load(Ordering::Relaxed)
     }
 
     /// The state that all of them share, for others who join them.
@@ -302,21 +281,6 @@ fn strange_answers(recorded: &Recorded) -> Vec<String> {
         .into_iter()
         .map(|(reason, count)| format!("told {count} times what none may be told: {reason}"))
         .collect()
-}
-
-/// How far the watchers of everything have come.
-#[derive(Clone)]
-pub struct Seen {
-    places: Vec<Arc<AtomicI64>>,
-    shared: Arc<Shared>,
-}
-
-impl Seen {
-    /// See [`Clients::safe_revision`].
-    pub fn safe_revision(&self) -> i64 {
-        let places = self.places.iter().map(|seen| seen.load(Ordering::Relaxed));
-        places.min().unwrap_or_else(|| self.shared.newest.load(Ordering::Relaxed))
-    }
 }
 
 #[cfg(test)]

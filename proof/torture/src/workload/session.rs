@@ -49,9 +49,11 @@ pub struct Shared {
     pub(super) phase: watch::Receiver<Phase>,
     /// The newest revision that anybody has seen.
     pub(super) newest: AtomicI64,
-    next_client: AtomicU32,
-    next_value: AtomicU64,
-    has_users: bool,
+    /// For each watcher of everything, the revision up to which it has seen all.
+    pub(super) seen: Vec<Arc<AtomicI64>>,
+    pub(super) next_client: AtomicU32,
+    pub(super) next_value: AtomicU64,
+    pub(super) has_users: bool,
     /// The way to the nodes.
     pub(super) dialer: Dialer,
 }
@@ -70,6 +72,7 @@ impl Shared {
             endpoints,
             phase,
             newest: AtomicI64::new(0),
+            seen: Vec::new(),
             next_client: AtomicU32::new(0),
             next_value: AtomicU64::new(0),
             has_users: false,
@@ -77,16 +80,10 @@ impl Shared {
         }
     }
 
-    /// The same for clients who say who they are, or not.
-    #[must_use]
-    pub fn with_users(self, has_users: bool) -> Self {
-        Self { has_users, ..self }
-    }
-
-    /// The same for clients who reach nodes by this way.
-    #[must_use]
-    pub fn with_dialer(self, dialer: Dialer) -> Self {
-        Self { dialer, ..self }
+    /// Up to which revision history may be compacted, if any: the watchers of everything need all above it.
+    pub(crate) fn safe_revision(&self) -> Option<i64> {
+        let seen = self.seen.iter().map(|seen| seen.load(Ordering::Relaxed)).min();
+        Some(seen.unwrap_or_else(|| self.newest.load(Ordering::Relaxed))).filter(|revision| *revision > 1)
     }
 
     /// The one as whom a client calls, if nodes ask for that.

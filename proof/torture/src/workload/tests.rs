@@ -1,5 +1,7 @@
 //! Clients against scripted servers: what they write down, and how they go on.
 
+use std::sync::atomic::Ordering;
+
 use kvorum_scripted::{Scripted, Step};
 
 use super::session::Session;
@@ -76,7 +78,7 @@ async fn clients_start_and_stop_without_any_node() {
     let options = Options { clients: 3, patience: Duration::from_millis(50), ..Options::default() };
     let clients = Clients::start(Vec::new(), &options, Clock::new(), Dice::new(1));
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert_eq!(clients.newest_revision(), 0);
+    assert_eq!(clients.shared.newest.load(Ordering::Relaxed), 0);
     let recorded = tokio::time::timeout(Duration::from_secs(5), clients.stop(10)).await.unwrap();
     assert!(recorded.operations.is_empty(), "what is not sent anywhere is no call");
     assert_eq!(recorded.bank_total, Some(600));

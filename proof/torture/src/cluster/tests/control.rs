@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::cluster::{ArchiveTrouble, ControlFile, Counts, DiskFaults, Folders, Settings, layout};
+use crate::cluster::{ArchiveTrouble, ControlFile, Counts, DiskFaults, Folders, layout};
 
 fn words(path: &std::path::Path) -> Vec<u64> {
     let bytes = std::fs::read(path).unwrap();
@@ -83,7 +83,7 @@ fn a_program_meets_what_is_set() {
     std::fs::create_dir_all(data.join("log")).unwrap();
     let run = |program: &str, args: &[&str]| {
         let mut command = Command::new(program);
-        command.args(args).env("LD_PRELOAD", Settings::find_preload().unwrap());
+        command.args(args).env("LD_PRELOAD", super::preload());
         command.env(layout::ENV_CONTROL.to_str().unwrap(), &path);
         command.env(layout::ENV_DATA.to_str().unwrap(), &data).output().unwrap()
     };

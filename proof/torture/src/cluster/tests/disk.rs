@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::process::Command;
 
 use crate::cluster::{
-    ControlFile, Disk, DiskFaults, Folders, Journal, Settings, image_disks_work, layout, unmount_leftovers,
+    ControlFile, Disk, DiskFaults, Folders, Journal, image_disks_work, layout, unmount_leftovers,
 };
 
 /// Tests of disks say so and check nothing where disks can't be made.
@@ -70,7 +70,7 @@ fn a_disk_that_lies_loses_what_was_synced() {
         let of = format!("of={}", data.join("a").display());
         let mut command = Command::new("dd");
         command.args(["if=/dev/urandom", &of, "bs=5000", "count=1", "conv=fsync"]);
-        command.env("LD_PRELOAD", Settings::find_preload().unwrap());
+        command.env("LD_PRELOAD", super::preload());
         command.env(layout::ENV_CONTROL.to_str().unwrap(), parent.join("control"));
         command.env(layout::ENV_DATA.to_str().unwrap(), data.canonicalize().unwrap());
         assert!(command.output().unwrap().status.success());
