@@ -231,7 +231,7 @@ async fn carry_out(command: Command) -> Result<bool, Trouble> {
         Command::Mutants(args) => hunt(&args).await,
         Command::Faults => {
             for fault in Fault::ALL {
-                say(fault.name());
+                say(fault.name);
             }
             Ok(true)
         }
@@ -381,14 +381,15 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
     let folder = root.join(format!("{}{seed}", mutant.map(|name| format!("{name}-")).unwrap_or_default()));
     let nodes = common.nodes.unwrap_or_else(|| if Dice::new(!seed).chance(30) { 5 } else { 3 });
     let names = if common.faults.is_empty() { vec!["all".to_owned()] } else { common.faults.clone() };
-    let mut faults = faults(&names)?;
+    let mut faults = Fault::select(&names)?;
     // Apart from the draw of the nodes, which they must not follow.
     let mut dice = Dice::new(!seed).fork();
     let is_guarded = dice.chance(50);
-    let has_users = common.users.unwrap_or(is_guarded || faults == [Fault::TakeRight]);
-    let has_tls = common.tls.unwrap_or(is_guarded || faults == [Fault::ReplaceCertificate]);
-    faults.retain(|fault| has_users || *fault != Fault::TakeRight);
-    faults.retain(|fault| has_tls || *fault != Fault::ReplaceCertificate);
+    let is_only = |name| matches!(faults.as_slice(), [fault] if fault.name == name);
+    let has_users = common.users.unwrap_or(is_guarded || is_only("take-right"));
+    let has_tls = common.tls.unwrap_or(is_guarded || is_only("replace-certificate"));
+    faults.retain(|fault| has_users || fault.name != "take-right");
+    faults.retain(|fault| has_tls || fault.name != "replace-certificate");
     let mut command = format!(
         "./torture.sh --seed {seed} --nodes {nodes} --duration {} --clients {} --pause {} --restores {} --users {has_users} --tls {has_tls} --faults {}",
         common.duration,
@@ -426,24 +427,6 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
 /// A folder for runs of this process.
 fn temporary() -> PathBuf {
     std::env::temp_dir().join(format!("kvorum-torture-{}", std::process::id()))
-}
-
-fn faults(names: &[String]) -> Result<Vec<Fault>, UnknownFault> {
-    let mut chosen = Vec::new();
-    for name in names {
-        let found: Vec<_> = (Fault::ALL.into_iter())
-            .filter(|fault| {
-                name == "all" || fault.name() == name || fault.name().starts_with(&format!("{name}-"))
-            })
-            .collect();
-        if found.is_empty() && name != "none" {
-            return Err(UnknownFault { name: name.clone() });
-        }
-        chosen.extend(found);
-    }
-    chosen.sort_unstable();
-    chosen.dedup();
-    Ok(chosen)
 }
 
 /// Tells what a run gave; whether no promise was broken.

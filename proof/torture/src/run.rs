@@ -129,7 +129,7 @@ pub struct Ran {
     /// The page.
     pub page: PathBuf,
     /// Faults that this machine does not allow, with how often they were drawn.
-    pub skipped: Vec<(Fault, u64)>,
+    pub skipped: Vec<(&'static str, u64)>,
 }
 
 /// The content of a run's folder besides the history.
@@ -206,8 +206,7 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
     history.save(&plan.folder)?;
     let story = Story { run: plan.facts(worked), mishaps: nemesis.mishaps().to_vec(), broken };
     write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story).map_err(RecordError::from)?)?;
-    let skipped = nemesis.skipped().iter().map(|(fault, count)| (*fault, *count)).collect();
-    conclude(&plan.folder, story, history, skipped).await
+    conclude(&plan.folder, story, history, nemesis.skipped()).await
 }
 
 /// Judges a run again from what its folder holds.
@@ -264,7 +263,7 @@ async fn inflict(
     };
     for fault in plan.faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, times)) {
         nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
-        say(&format!("{}: recovered", fault.name()));
+        say(&format!("{}: recovered", fault.name));
     }
     say(&format!("ends that faults allowed: {:?}", cluster.allowed_ends()));
     Ok(())
@@ -290,7 +289,7 @@ async fn conclude(
     folder: &Path,
     story: Story,
     history: History,
-    skipped: Vec<(Fault, u64)>,
+    skipped: Vec<(&'static str, u64)>,
 ) -> Result<Ran, RunError> {
     let Story { run, mishaps, broken } = story;
     // It takes long, and the nodes are gone: nothing waits for it.
@@ -340,7 +339,7 @@ fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict)
     }
     let of_leaders = report::recoveries(history, mishaps)
         .into_iter()
-        .filter(|recovery| recovery.fault == Fault::KillLeader.name())
+        .filter(|recovery| recovery.fault == "kill-leader")
         .filter_map(|recovery| recovery.from_begin);
     let millis = |nanos: u64| nanos / 1_000_000;
     let unknown =

@@ -110,8 +110,8 @@ impl Ongoing {
             detail += note;
         }
         Mishap {
-            fault: self.plan.fault.name().to_owned(),
-            kind: self.plan.fault.kind(),
+            fault: self.plan.fault.name.to_owned(),
+            kind: self.plan.fault.kind,
             detail,
             nodes: self.order.iter().take(self.plan.struck).copied().collect(),
             count: self.plan.count,

@@ -11,259 +11,156 @@ pub mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-use std::str::FromStr;
-
-use serde::{Deserialize, Serialize};
-
+use self::Overlap::{Alone, Any, First};
+use self::draw::{Draft, disks, links, load, members, processes};
 pub use self::nemesis::Nemesis;
 use crate::timeline::Kind;
 
-/// All faults.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Fault {
-    /// A node is killed and started again.
-    KillOne,
-    /// The leader is.
-    KillLeader,
-    /// A majority is, at about the same time.
-    KillMajority,
-    /// All nodes are.
-    KillAll,
-    /// A node loses power.
-    PowerLossOne,
-    /// A majority does, at about the same time.
-    PowerLossMajority,
-    /// All nodes do.
-    PowerLossAll,
-    /// A node stands still for longer than an election takes.
-    Pause,
-    /// The leader does.
-    PauseLeader,
-    /// A minority, often with the leader, and a majority don't reach each other.
-    PartitionMajority,
-    /// The leader reaches nobody and nobody reaches it.
-    IsolateLeader,
-    /// One node does not reach another one, which reaches it.
-    OneWay,
-    /// The leader sends and does not hear, or the reverse.
-    OneWayLeader,
-    /// No other node can call one, which can call them all.
-    OneWayInbound,
-    /// Two groups don't reach each other, and one node in the middle reaches all.
-    Bridge,
-    /// Links come and go.
-    Flapping,
-    /// Links are slow.
-    SlowLink,
-    /// Connections break.
-    DropConnections,
-    /// Links let a few bytes pass in a second.
-    Trickle,
-    /// A disk is full.
-    DiskFull,
-    /// All disks are, or nearly.
-    DiskFullAll,
-    /// Writes to a disk fail.
-    WriteError,
-    /// Syncs of a disk fail.
-    FsyncError,
-    /// A disk is slow.
-    SlowDisk,
-    /// The archive of backups is bad, for a node or for all.
-    BackupTarget,
-    /// It is bad for all nodes, and nothing else is.
-    BackupTargetAll,
-    /// The wall clock jumps.
-    ClockJump,
-    /// A member is replaced by a new one.
-    Membership,
-    /// A disk is lost and its node replaced by a new one.
-    Wipe,
-    /// A node comes back under its id with an empty folder, while others lag.
-    WipeSameId,
-    /// Leadership is handed over.
-    Transfer,
-    /// A snapshot is built.
-    Snapshot,
-    /// History is compacted.
-    Compact,
-    /// All nodes are stopped and started, one after the other.
-    Restart,
-    /// Bits of a file turn.
-    BitFlip,
-    /// Idle clients take all connections that nodes give.
-    IdleClients,
-    /// One client asks for thousands of things at once.
-    Burst,
-    /// A user's right is taken away and given back, under load.
-    TakeRight,
-    /// Certificates are replaced, and then revoked, under load.
-    ReplaceCertificate,
+/// A fault, which is one of [`Self::ALL`].
+#[derive(Debug, Clone, Copy)]
+pub struct Fault {
+    /// Its name, as lists of faults have it.
+    pub name: &'static str,
+    /// Which kind of thing it counts as.
+    pub kind: Kind,
+    overlap: Overlap,
+    /// Draws its plan.
+    draw: fn(&mut Draft<'_>),
+}
+
+/// How a fault goes with others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Overlap {
+    /// It comes whatever else is wrong.
+    Any,
+    /// Others may follow it, but those before it must be over. It destroys data of a node for good, and there
+    /// must be no second such node before the first one is replaced.
+    First,
+    /// Nothing else may be wrong meanwhile: it comes with clients who demand what could not be promised then.
+    Alone,
 }
 
 impl Fault {
-    /// All of them.
+    /// All of them. A seed draws them by their place here.
     pub const ALL: [Self; 39] = [
-        Self::KillOne,
-        Self::KillLeader,
-        Self::KillMajority,
-        Self::KillAll,
-        Self::PowerLossOne,
-        Self::PowerLossMajority,
-        Self::PowerLossAll,
-        Self::Pause,
-        Self::PauseLeader,
-        Self::PartitionMajority,
-        Self::IsolateLeader,
-        Self::OneWay,
-        Self::OneWayLeader,
-        Self::OneWayInbound,
-        Self::Bridge,
-        Self::Flapping,
-        Self::SlowLink,
-        Self::DropConnections,
-        Self::Trickle,
-        Self::DiskFull,
-        Self::DiskFullAll,
-        Self::WriteError,
-        Self::FsyncError,
-        Self::SlowDisk,
-        Self::BackupTarget,
-        Self::BackupTargetAll,
-        Self::ClockJump,
-        Self::Membership,
-        Self::Wipe,
-        Self::WipeSameId,
-        Self::Transfer,
-        Self::Snapshot,
-        Self::Compact,
-        Self::Restart,
-        Self::BitFlip,
-        Self::IdleClients,
-        Self::Burst,
-        Self::TakeRight,
-        Self::ReplaceCertificate,
+        // A node is killed and started again.
+        Self::new("kill-one", Kind::Kill, Any, |draft| processes::kill(draft, 1)),
+        // The leader is.
+        Self::new("kill-leader", Kind::Kill, Any, processes::kill_leader),
+        // A majority is, at about the same time.
+        Self::new("kill-majority", Kind::Kill, Any, |draft| processes::kill(draft, draft.majority())),
+        // All nodes are.
+        Self::new("kill-all", Kind::Kill, Any, |draft| processes::kill(draft, draft.nodes)),
+        // A node loses power.
+        Self::new("power-loss-one", Kind::PowerLoss, Any, processes::one_loses_power),
+        // A majority does, at about the same time.
+        Self::new("power-loss-majority", Kind::PowerLoss, Any, processes::majority_loses_power),
+        // All nodes do.
+        Self::new("power-loss-all", Kind::PowerLoss, Any, |draft| processes::lose_power(draft, draft.nodes)),
+        // A node stands still for longer than an election takes.
+        Self::new("pause", Kind::Pause, Any, processes::pause),
+        // The leader does.
+        Self::new("pause-leader", Kind::Pause, Any, processes::pause_leader),
+        // A minority, often with the leader, and a majority don't reach each other.
+        Self::new("partition-majority", Kind::Partition, Any, links::partition),
+        // The leader reaches nobody and nobody reaches it.
+        Self::new("isolate-leader", Kind::Partition, Any, links::isolate),
+        // One node does not reach another one, which reaches it.
+        Self::new("one-way", Kind::PartialPartition, Any, links::one_way),
+        // The leader sends and does not hear, or the reverse.
+        Self::new("one-way-leader", Kind::PartialPartition, Any, links::one_way_leader),
+        // No other node can call one, which can call them all.
+        Self::new("one-way-inbound", Kind::PartialPartition, Alone, links::inbound),
+        // Two groups don't reach each other, and one node in the middle reaches all.
+        Self::new("bridge", Kind::PartialPartition, Any, links::bridge),
+        // Links come and go.
+        Self::new("flapping", Kind::BadLink, Any, links::flapping),
+        // Links are slow.
+        Self::new("slow-link", Kind::BadLink, Any, links::slow),
+        // Connections break.
+        Self::new("drop-connections", Kind::BadLink, Any, links::drop_connections),
+        // Links let a few bytes pass in a second.
+        Self::new("trickle", Kind::BadLink, Any, links::trickle),
+        // A disk is full.
+        Self::new("disk-full", Kind::Disk, Any, disks::full),
+        // All disks are, or nearly.
+        Self::new("disk-full-all", Kind::Disk, Alone, disks::all_full),
+        // Writes to a disk fail.
+        Self::new("write-error", Kind::Disk, Any, disks::write_error),
+        // Syncs of a disk fail.
+        Self::new("fsync-error", Kind::Disk, Any, disks::sync_error),
+        // A disk is slow.
+        Self::new("slow-disk", Kind::Disk, Any, disks::slow),
+        // The archive of backups is bad, for a node or for all.
+        Self::new("backup-target", Kind::Disk, Any, disks::archive),
+        // It is bad for all nodes, and nothing else is.
+        Self::new("backup-target-all", Kind::Disk, Alone, disks::archive_of_all),
+        // The wall clock jumps.
+        Self::new("clock-jump", Kind::Clock, Any, processes::clock_jump),
+        // A member is replaced by a new one.
+        Self::new("membership", Kind::Membership, Any, members::membership),
+        // A disk is lost and its node replaced by a new one.
+        Self::new("wipe", Kind::Membership, First, members::wipe),
+        // A node comes back under its id with an empty folder, while others lag.
+        Self::new("wipe-same-id", Kind::Membership, Alone, members::wipe_same_id),
+        // Leadership is handed over.
+        Self::new("transfer", Kind::Transfer, Any, members::transfer),
+        // A snapshot is built.
+        Self::new("snapshot", Kind::Maintenance, Any, members::snapshot),
+        // History is compacted.
+        Self::new("compact", Kind::Maintenance, Any, members::compact),
+        // All nodes are stopped and started, one after the other.
+        Self::new("restart", Kind::Restart, Any, processes::restart),
+        // Bits of a file turn.
+        Self::new("bit-flip", Kind::BitFlip, First, members::bit_flip),
+        // Idle clients take all connections that nodes give.
+        Self::new("idle-clients", Kind::Load, Alone, load::idle_clients),
+        // One client asks for thousands of things at once.
+        Self::new("burst", Kind::Load, Alone, load::burst),
+        // A user's right is taken away and given back, under load.
+        Self::new("take-right", Kind::Maintenance, Any, load::take_right),
+        // Certificates are replaced, and then revoked, under load.
+        Self::new("replace-certificate", Kind::Maintenance, Alone, members::replace_certificate),
     ];
 
-    /// Its name, as lists of faults have it.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::KillOne => "kill-one",
-            Self::KillLeader => "kill-leader",
-            Self::KillMajority => "kill-majority",
-            Self::KillAll => "kill-all",
-            Self::PowerLossOne => "power-loss-one",
-            Self::PowerLossMajority => "power-loss-majority",
-            Self::PowerLossAll => "power-loss-all",
-            Self::Pause => "pause",
-            Self::PauseLeader => "pause-leader",
-            Self::PartitionMajority => "partition-majority",
-            Self::IsolateLeader => "isolate-leader",
-            Self::OneWay => "one-way",
-            Self::OneWayLeader => "one-way-leader",
-            Self::OneWayInbound => "one-way-inbound",
-            Self::Bridge => "bridge",
-            Self::Flapping => "flapping",
-            Self::SlowLink => "slow-link",
-            Self::DropConnections => "drop-connections",
-            Self::Trickle => "trickle",
-            Self::DiskFull => "disk-full",
-            Self::DiskFullAll => "disk-full-all",
-            Self::WriteError => "write-error",
-            Self::FsyncError => "fsync-error",
-            Self::SlowDisk => "slow-disk",
-            Self::BackupTarget => "backup-target",
-            Self::BackupTargetAll => "backup-target-all",
-            Self::ClockJump => "clock-jump",
-            Self::Membership => "membership",
-            Self::Wipe => "wipe",
-            Self::WipeSameId => "wipe-same-id",
-            Self::Transfer => "transfer",
-            Self::Snapshot => "snapshot",
-            Self::Compact => "compact",
-            Self::Restart => "restart",
-            Self::BitFlip => "bit-flip",
-            Self::IdleClients => "idle-clients",
-            Self::Burst => "burst",
-            Self::TakeRight => "take-right",
-            Self::ReplaceCertificate => "replace-certificate",
-        }
+    const fn new(name: &'static str, kind: Kind, overlap: Overlap, draw: fn(&mut Draft<'_>)) -> Self {
+        Self { name, kind, overlap, draw }
     }
 
-    /// Which kind of thing it counts as.
-    pub fn kind(self) -> Kind {
-        match self {
-            Self::KillOne | Self::KillLeader | Self::KillMajority | Self::KillAll => Kind::Kill,
-            Self::PowerLossOne | Self::PowerLossMajority | Self::PowerLossAll => Kind::PowerLoss,
-            Self::Pause | Self::PauseLeader => Kind::Pause,
-            Self::PartitionMajority | Self::IsolateLeader => Kind::Partition,
-            Self::OneWay | Self::OneWayLeader | Self::OneWayInbound | Self::Bridge => Kind::PartialPartition,
-            Self::Flapping | Self::SlowLink | Self::DropConnections | Self::Trickle => Kind::BadLink,
-            Self::DiskFull
-            | Self::DiskFullAll
-            | Self::WriteError
-            | Self::FsyncError
-            | Self::SlowDisk
-            | Self::BackupTarget
-            | Self::BackupTargetAll => Kind::Disk,
-            Self::ClockJump => Kind::Clock,
-            Self::Membership | Self::Wipe | Self::WipeSameId => Kind::Membership,
-            Self::Transfer => Kind::Transfer,
-            Self::Snapshot | Self::Compact | Self::TakeRight | Self::ReplaceCertificate => Kind::Maintenance,
-            Self::Restart => Kind::Restart,
-            Self::BitFlip => Kind::BitFlip,
-            Self::IdleClients | Self::Burst => Kind::Load,
+    /// The faults of these names. A word such as `kill` takes all that begin with it; `all` and `none` mean
+    /// what they say.
+    pub fn select(names: &[String]) -> Result<Vec<Self>, UnknownFault> {
+        let means = |name: &String, fault: &Self| {
+            name == "all" || fault.name == name || fault.name.starts_with(&format!("{name}-"))
+        };
+        let is_known = |name: &String| name == "none" || Self::ALL.iter().any(|fault| means(name, fault));
+        if let Some(name) = names.iter().find(|name| !is_known(name)) {
+            return Err(UnknownFault { name: name.clone() });
         }
+        Ok(Self::ALL.into_iter().filter(|fault| names.iter().any(|name| means(name, fault))).collect())
     }
 
-    /// True if nothing else may be wrong meanwhile: it comes with clients who demand what could
-    /// not be promised then.
+    /// True if nothing else may be wrong meanwhile.
     pub fn stands_alone(self) -> bool {
-        matches!(
-            self,
-            Self::DiskFullAll
-                | Self::BackupTargetAll
-                | Self::OneWayInbound
-                | Self::WipeSameId
-                | Self::IdleClients
-                | Self::Burst
-                | Self::ReplaceCertificate
-        )
+        self.overlap == Alone
     }
 
     /// How often it is drawn, in proportion to others: less if it holds them up.
     fn weight(self) -> usize {
         if self.stands_alone() { 1 } else { 2 }
     }
-
-    /// True if it destroys data of a node for good: there must be no second such node before
-    /// the first one is replaced.
-    pub fn is_destructive(self) -> bool {
-        matches!(self, Self::Wipe | Self::BitFlip)
-    }
 }
 
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+impl PartialEq for Fault {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
     }
 }
 
 /// A name that no fault has.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no fault {name:?}; there are {}", Fault::ALL.map(Fault::name).join(", "))]
+#[error("there is no fault {name:?}; there are {}", Fault::ALL.map(|fault| fault.name).join(", "))]
 pub struct UnknownFault {
     /// The name.
     pub name: String,
-}
-
-impl FromStr for Fault {
-    type Err = UnknownFault;
-
-    fn from_str(name: &str) -> Result<Self, UnknownFault> {
-        let found = Self::ALL.into_iter().find(|fault| fault.name() == name);
-        found.ok_or_else(|| UnknownFault { name: name.to_owned() })
-    }
 }

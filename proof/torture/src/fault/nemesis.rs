@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use kvorum_rig::dice::Dice;
 
-use super::Fault;
 use super::act::Ongoing;
 use super::draw;
 use super::plan::{Act, Plan};
+use super::{Fault, Overlap};
 use crate::cluster::{Cluster, HarnessError, Settings};
 use crate::history::NodeId;
 use crate::timeline::Mishap;
@@ -72,7 +72,7 @@ pub struct Nemesis {
     ongoing: Vec<Ongoing>,
     mishaps: Vec<Mishap>,
     recorded: Recorded,
-    skipped: BTreeMap<Fault, u64>,
+    skipped: BTreeMap<&'static str, u64>,
 }
 
 impl Nemesis {
@@ -93,8 +93,8 @@ impl Nemesis {
     }
 
     /// Which faults were drawn and could not be done on this machine, and how often.
-    pub fn skipped(&self) -> &BTreeMap<Fault, u64> {
-        &self.skipped
+    pub fn skipped(&self) -> Vec<(&'static str, u64)> {
+        self.faults.iter().filter_map(|fault| Some((fault.name, *self.skipped.get(fault.name)?))).collect()
     }
 
     /// Does one round of faults after the other until `until`, then makes everything
@@ -164,10 +164,10 @@ impl Nemesis {
 
     async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<(), HarnessError> {
         if !is_possible(&plan, cluster.settings()) {
-            *self.skipped.entry(plan.fault).or_default() += 1;
+            *self.skipped.entry(plan.fault.name).or_default() += 1;
             return Ok(());
         }
-        if plan.fault.is_destructive() || plan.fault.stands_alone() {
+        if plan.fault.overlap != Overlap::Any {
             // Data that is lost now must be on all the others.
             self.finish(cluster).await?;
         }

@@ -12,15 +12,28 @@ use crate::cluster::Cluster;
 
 #[test]
 fn each_fault_has_a_name_of_its_own() {
-    let names: BTreeSet<_> = Fault::ALL.iter().map(|fault| fault.name()).collect();
+    let names: BTreeSet<_> = Fault::ALL.iter().map(|fault| fault.name).collect();
     assert_eq!(names.len(), Fault::ALL.len());
     for fault in Fault::ALL {
-        assert_eq!(fault.name().parse(), Ok(fault));
-        let json = serde_json::to_value(fault).unwrap();
-        assert_eq!(json, fault.name(), "both lists of names are the same");
+        assert!(Fault::select(&[fault.name.to_owned()]).unwrap().contains(&fault));
     }
-    let error = "kill-two".parse::<Fault>().unwrap_err().to_string();
+    let error = Fault::select(&["kill-two".to_owned()]).unwrap_err().to_string();
     assert!(error.contains("kill-two") && error.contains("kill-one"), "{error}");
+}
+
+#[test]
+fn faults_are_selected_by_the_first_words_of_their_names_once_each_and_in_one_order() {
+    let select =
+        |names: &str| Fault::select(&names.split(',').map(str::to_owned).collect::<Vec<_>>()).unwrap();
+    assert_eq!(
+        select("wipe,pause-leader,pause"),
+        ["pause", "pause-leader", "wipe", "wipe-same-id"].map(named)
+    );
+    assert_eq!((select("all"), select("none")), (Fault::ALL.to_vec(), Vec::new()));
+}
+
+fn named(name: &str) -> Fault {
+    Fault::ALL.into_iter().find(|fault| fault.name == name).unwrap()
 }
 
 #[test]
@@ -104,20 +117,25 @@ fn each_plan_ends_with_all_whole() {
 fn faults_do_what_their_names_say() {
     for nodes in [3, 5] {
         for (fault, struck) in [
-            (Fault::KillOne, 1),
-            (Fault::KillMajority, nodes / 2 + 1),
-            (Fault::KillAll, nodes),
-            (Fault::PowerLossMajority, nodes / 2 + 1),
-            (Fault::PowerLossAll, nodes),
+            (named("kill-one"), 1),
+            (named("kill-majority"), nodes / 2 + 1),
+            (named("kill-all"), nodes),
+            (named("power-loss-majority"), nodes / 2 + 1),
+            (named("power-loss-all"), nodes),
         ] {
-            assert!(many_plans(fault, nodes).iter().all(|plan| plan.struck == struck), "{fault}");
+            assert!(many_plans(fault, nodes).iter().all(|plan| plan.struck == struck), "{fault:?}");
         }
         let leads = |fault| many_plans(fault, nodes).iter().filter(|plan| plan.leader_first).count();
-        for fault in [Fault::KillLeader, Fault::PauseLeader, Fault::IsolateLeader, Fault::OneWayLeader] {
-            assert_eq!(leads(fault), 300, "{fault}");
+        for fault in
+            [named("kill-leader"), named("pause-leader"), named("isolate-leader"), named("one-way-leader")]
+        {
+            assert_eq!(leads(fault), 300, "{fault:?}");
         }
-        assert!((100..260).contains(&leads(Fault::PartitionMajority)), "the leader is often in the minority");
-        for plan in many_plans(Fault::PartitionMajority, nodes) {
+        assert!(
+            (100..260).contains(&leads(named("partition-majority"))),
+            "the leader is often in the minority"
+        );
+        for plan in many_plans(named("partition-majority"), nodes) {
             assert!(plan.struck * 2 < nodes, "{plan:?}");
         }
     }
@@ -144,18 +162,21 @@ fn twenty_runs_meet_each_fault() {
                 time += round.plans.iter().map(|(after, plan)| *after + plan.length()).max().unwrap();
                 time += round.rest.unwrap_or(Duration::from_secs(2));
                 for (_, plan) in round.plans {
-                    *met.entry(plan.fault).or_default() += 1;
+                    *met.entry(plan.fault.name).or_default() += 1;
                 }
             }
         }
-        assert!(Fault::ALL.iter().all(|fault| met.get(fault).is_some_and(|times| *times > 1)), "{met:?}");
+        assert!(
+            Fault::ALL.iter().all(|fault| met.get(fault.name).is_some_and(|times| *times > 1)),
+            "{met:?}"
+        );
     }
 }
 
 #[test]
 fn what_was_acknowledged_is_on_no_node_that_runs_when_one_has_forgotten_it() {
     for nodes in [3, 5] {
-        for plan in many_plans(Fault::WipeSameId, nodes) {
+        for plan in many_plans(named("wipe-same-id"), nodes) {
             let (mut runs, mut knows) = (vec![true; nodes], vec![true; nodes]);
             let mut is_met = false;
             for step in &plan.steps {

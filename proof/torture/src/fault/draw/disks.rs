@@ -34,7 +34,7 @@ fn break_and_mend(draft: &mut Draft<'_>, faults: DiskFaults) -> Duration {
     time
 }
 
-pub(super) fn full(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn full(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let most = *draft.dice.pick(&[1, 20_000, 3_000_000]);
     let left = draft.dice.below(most) as u64;
@@ -55,7 +55,7 @@ pub(super) fn full(draft: &mut Draft<'_>) {
 }
 
 /// All disks are equal, and hold the same: so they are full together.
-pub(super) fn all_full(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn all_full(draft: &mut Draft<'_>) {
     draft.strike(draft.nodes);
     // Nodes keep an eighth of the disk free. Some other program takes up to half of that, or all.
     let is_nearly = draft.dice.chance(60);
@@ -81,7 +81,7 @@ pub(super) fn all_full(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{left} bytes left on each disk");
 }
 
-pub(super) fn write_error(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn write_error(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let folders = folders(draft.dice);
     let torn = draft.dice.chance(50);
@@ -93,7 +93,7 @@ pub(super) fn write_error(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{often} writes {}{torn} for {time:?}", name(folders));
 }
 
-pub(super) fn sync_error(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn sync_error(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let folders = folders(draft.dice);
     let (sync_errors, sync_error_per_mille) = how_often(draft.dice);
@@ -120,7 +120,7 @@ fn describe(next: u64, per_mille: u64) -> String {
     if next > 0 { format!("the next {next}") } else { format!("{per_mille} in 1000") }
 }
 
-pub(super) fn slow(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn slow(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let nodes = *draft.dice.pick(&[1, 1, draft.majority(), draft.nodes]);
     draft.strike(nodes);
@@ -140,7 +140,7 @@ pub(super) fn slow(draft: &mut Draft<'_>) {
     );
 }
 
-pub(super) fn archive(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn archive(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(50);
     let nodes = *draft.dice.pick(&[1, draft.nodes]);
     let time = draft.dice.millis(1_000, 9_000);
@@ -150,7 +150,7 @@ pub(super) fn archive(draft: &mut Draft<'_>) {
 }
 
 /// Writes have to go on meanwhile as if nothing were wrong.
-pub(super) fn archive_of_all(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn archive_of_all(draft: &mut Draft<'_>) {
     let (nodes, keys) = (draft.nodes, draft.dice.next());
     // By then, much waits to be archived.
     let time = draft.dice.millis(2_000, 5_000);

@@ -35,13 +35,13 @@ fn cut(draft: &mut Draft<'_>, links: Vec<(End, End)>) {
     draft.plan.detail = format!("{} for {time:?}", draft.plan.detail);
 }
 
-pub(super) fn partition(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn partition(draft: &mut Draft<'_>) {
     let minority = 1 + draft.dice.below((draft.nodes - 1) / 2);
     draft.plan.leader_first = draft.dice.chance(60);
     split(draft, minority);
 }
 
-pub(super) fn isolate(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn isolate(draft: &mut Draft<'_>) {
     draft.plan.leader_first = true;
     split(draft, 1);
 }
@@ -58,7 +58,7 @@ fn split(draft: &mut Draft<'_>, minority: usize) {
     cut(draft, links);
 }
 
-pub(super) fn one_way(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn one_way(draft: &mut Draft<'_>) {
     draft.plan.struck = 2;
     draft.plan.leader_first = draft.dice.chance(30);
     "the first does not reach the second".clone_into(&mut draft.plan.detail);
@@ -70,7 +70,7 @@ pub(super) fn one_way(draft: &mut Draft<'_>) {
     cut(draft, links);
 }
 
-pub(super) fn one_way_leader(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn one_way_leader(draft: &mut Draft<'_>) {
     draft.plan.leader_first = true;
     let others = (1..draft.nodes).map(End::Node);
     let links = if draft.dice.chance(50) {
@@ -85,7 +85,7 @@ pub(super) fn one_way_leader(draft: &mut Draft<'_>) {
 
 /// As after a change of a firewall, or where a node is a member at an address that is no longer
 /// its own.
-pub(super) fn inbound(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn inbound(draft: &mut Draft<'_>) {
     // A leader calls the others, who hear of it all the same.
     draft.plan.leader_last = draft.dice.chance(80);
     let links: Vec<_> = (1..draft.nodes).map(|other| (End::Node(other), End::Node(0))).collect();
@@ -102,7 +102,7 @@ pub(super) fn inbound(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("the others can't call it for {time:?}");
 }
 
-pub(super) fn bridge(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn bridge(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(30);
     draft.plan.struck = draft.nodes;
     let others: Vec<_> = (1..draft.nodes).collect();
@@ -112,7 +112,7 @@ pub(super) fn bridge(draft: &mut Draft<'_>) {
     cut(draft, both_ways(some, rest));
 }
 
-pub(super) fn flapping(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn flapping(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(50);
     let all = around_first(draft.nodes);
     let links = if draft.dice.chance(50) { all } else { all.into_iter().step_by(2).collect() };
@@ -143,7 +143,7 @@ fn some_links(draft: &mut Draft<'_>) -> Vec<(End, End)> {
     links
 }
 
-pub(super) fn slow(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn slow(draft: &mut Draft<'_>) {
     let links = some_links(draft);
     let longest = if draft.dice.chance(50) { 60 } else { 500 };
     let delay = draft.dice.millis(5, longest);
@@ -154,7 +154,7 @@ pub(super) fn slow(draft: &mut Draft<'_>) {
     draft.at(time, Act::LiftAll);
 }
 
-pub(super) fn trickle(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn trickle(draft: &mut Draft<'_>) {
     let links = some_links(draft);
     let rate = 400 + draft.dice.below(20_000) as u64;
     let time = draft.dice.millis(1_000, 8_000);
@@ -164,7 +164,7 @@ pub(super) fn trickle(draft: &mut Draft<'_>) {
     draft.at(time, Act::LiftAll);
 }
 
-pub(super) fn drop_connections(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn drop_connections(draft: &mut Draft<'_>) {
     let links = some_links(draft);
     let times = 1 + draft.dice.below(12);
     let mut time = Duration::ZERO;

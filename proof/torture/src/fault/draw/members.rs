@@ -9,7 +9,7 @@ use crate::fault::plan::Act;
 use crate::flip::Place;
 use crate::workload::demands::Demand;
 
-pub(super) fn membership(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn membership(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(30);
     let at_once = draft.dice.chance(50);
     let linger = draft.dice.millis(0, 3_000);
@@ -18,7 +18,7 @@ pub(super) fn membership(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{way}; it runs on for {linger:?}");
 }
 
-pub(super) fn wipe(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn wipe(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let at_once = draft.dice.chance(50);
     let pause = draft.dice.millis(0, 2_500);
@@ -29,7 +29,7 @@ pub(super) fn wipe(draft: &mut Draft<'_>) {
 
 /// The first node forgets what it has confirmed; of a majority that had, the others are away when
 /// those come back that lag. Writes that were acknowledged then are on no node that runs.
-pub(super) fn wipe_same_id(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn wipe_same_id(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let keys = draft.dice.next();
     let (knowing, lagging) = (1..draft.majority(), draft.majority()..draft.nodes);
@@ -62,7 +62,7 @@ pub(super) fn wipe_same_id(draft: &mut Draft<'_>) {
     }
 }
 
-pub(super) fn bit_flip(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn bit_flip(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
     let place = *draft.dice.pick(&[Place::LogTable, Place::LogAhead, Place::StateTable, Place::StateTable]);
     let bits = 1 + draft.dice.below(8);
@@ -83,7 +83,7 @@ pub(super) fn bit_flip(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{bits} bits in {place:?}");
 }
 
-pub(super) fn transfer(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn transfer(draft: &mut Draft<'_>) {
     let times = 1 + draft.dice.below(3);
     let mut time = Duration::ZERO;
     for _ in 0..times {
@@ -96,7 +96,7 @@ pub(super) fn transfer(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{times} times");
 }
 
-pub(super) fn snapshot(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn snapshot(draft: &mut Draft<'_>) {
     let nodes = if draft.dice.chance(40) { draft.nodes } else { 1 };
     draft.strike(nodes);
     for rank in 0..nodes {
@@ -106,13 +106,13 @@ pub(super) fn snapshot(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("on {nodes} nodes");
 }
 
-pub(super) fn compact(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn compact(draft: &mut Draft<'_>) {
     draft.at(Duration::ZERO, Act::Compact(0));
     "up to what nobody needs".clone_into(&mut draft.plan.detail);
 }
 
 /// Nodes look at their files every other second, and twice before they say that these can't be used.
-pub(super) fn replace_certificate(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn replace_certificate(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(50);
     let revoked = draft.dice.millis(8_000, 10_000);
     let time = revoked + millis(6_000);

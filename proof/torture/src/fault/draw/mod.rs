@@ -3,11 +3,11 @@
 //! Draws must depend on the dice and the number of nodes alone, not on what the machine
 //! can do or the cluster does.
 
-mod disks;
-mod links;
-mod load;
-mod members;
-mod processes;
+pub(super) mod disks;
+pub(super) mod links;
+pub(super) mod load;
+pub(super) mod members;
+pub(super) mod processes;
 
 use std::time::Duration;
 
@@ -20,52 +20,14 @@ use crate::workload::demands::Demand;
 /// Draws a plan of a fault for a cluster of so many nodes.
 pub(super) fn plan(fault: Fault, nodes: usize, dice: &mut Dice) -> Plan {
     let mut draft = Draft::new(fault, nodes, dice);
-    match fault {
-        Fault::KillOne | Fault::KillLeader | Fault::KillMajority | Fault::KillAll => {
-            processes::kill(&mut draft);
-        }
-        Fault::PowerLossOne | Fault::PowerLossMajority | Fault::PowerLossAll => {
-            processes::lose_power(&mut draft);
-        }
-        Fault::Pause | Fault::PauseLeader => processes::pause(&mut draft),
-        Fault::Restart => processes::restart(&mut draft),
-        Fault::ClockJump => processes::clock_jump(&mut draft),
-        Fault::PartitionMajority => links::partition(&mut draft),
-        Fault::IsolateLeader => links::isolate(&mut draft),
-        Fault::OneWay => links::one_way(&mut draft),
-        Fault::OneWayLeader => links::one_way_leader(&mut draft),
-        Fault::OneWayInbound => links::inbound(&mut draft),
-        Fault::Bridge => links::bridge(&mut draft),
-        Fault::Flapping => links::flapping(&mut draft),
-        Fault::SlowLink => links::slow(&mut draft),
-        Fault::DropConnections => links::drop_connections(&mut draft),
-        Fault::Trickle => links::trickle(&mut draft),
-        Fault::DiskFull => disks::full(&mut draft),
-        Fault::DiskFullAll => disks::all_full(&mut draft),
-        Fault::WriteError => disks::write_error(&mut draft),
-        Fault::FsyncError => disks::sync_error(&mut draft),
-        Fault::SlowDisk => disks::slow(&mut draft),
-        Fault::BackupTarget => disks::archive(&mut draft),
-        Fault::BackupTargetAll => disks::archive_of_all(&mut draft),
-        Fault::Membership => members::membership(&mut draft),
-        Fault::Wipe => members::wipe(&mut draft),
-        Fault::WipeSameId => members::wipe_same_id(&mut draft),
-        Fault::BitFlip => members::bit_flip(&mut draft),
-        Fault::Transfer => members::transfer(&mut draft),
-        Fault::Snapshot => members::snapshot(&mut draft),
-        Fault::Compact => members::compact(&mut draft),
-        Fault::IdleClients => load::idle_clients(&mut draft),
-        Fault::Burst => load::burst(&mut draft),
-        Fault::TakeRight => load::take_right(&mut draft),
-        Fault::ReplaceCertificate => members::replace_certificate(&mut draft),
-    }
+    (fault.draw)(&mut draft);
     draft.finish()
 }
 
 /// A plan that is being drawn.
-struct Draft<'d> {
+pub(super) struct Draft<'d> {
     plan: Plan,
-    nodes: usize,
+    pub(super) nodes: usize,
     dice: &'d mut Dice,
 }
 
@@ -85,7 +47,7 @@ impl<'d> Draft<'d> {
         Self { plan, nodes, dice }
     }
 
-    fn majority(&self) -> usize {
+    pub(super) fn majority(&self) -> usize {
         self.nodes / 2 + 1
     }
 

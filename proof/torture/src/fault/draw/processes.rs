@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use super::{Draft, millis};
 use crate::cluster::Journal;
-use crate::fault::Fault;
 use crate::fault::plan::Act;
 
-pub(super) fn kill(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.plan.fault == Fault::KillLeader;
-    let nodes = how_many(draft);
+pub(in crate::fault) fn kill_leader(draft: &mut Draft<'_>) {
+    draft.plan.leader_first = true;
+    kill(draft, 1);
+}
+
+pub(in crate::fault) fn kill(draft: &mut Draft<'_>, nodes: usize) {
+    draft.strike(nodes);
     let mut kills = 0;
     for rank in 0..nodes {
         let mut time = draft.dice.millis(0, 60);
@@ -27,9 +30,17 @@ pub(super) fn kill(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{kills} kills of {nodes} nodes");
 }
 
-pub(super) fn lose_power(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.plan.fault == Fault::PowerLossOne && draft.dice.chance(40);
-    let nodes = how_many(draft);
+pub(in crate::fault) fn one_loses_power(draft: &mut Draft<'_>) {
+    draft.plan.leader_first = draft.dice.chance(40);
+    lose_power(draft, 1);
+}
+
+pub(in crate::fault) fn majority_loses_power(draft: &mut Draft<'_>) {
+    lose_power(draft, draft.majority());
+}
+
+pub(in crate::fault) fn lose_power(draft: &mut Draft<'_>, nodes: usize) {
+    draft.strike(nodes);
     let mut lost = 0;
     for rank in 0..nodes {
         // With one cause, all lose it at once; or one after the other.
@@ -43,28 +54,19 @@ pub(super) fn lose_power(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{nodes} nodes lose power, {lost} of them with their journal");
 }
 
-fn how_many(draft: &mut Draft<'_>) -> usize {
-    let fault = draft.plan.fault;
-    let nodes = if matches!(fault, Fault::KillMajority | Fault::PowerLossMajority) {
-        draft.majority()
-    } else if matches!(fault, Fault::KillAll | Fault::PowerLossAll) {
-        draft.nodes
-    } else {
-        1
-    };
-    draft.strike(nodes);
-    nodes
+pub(in crate::fault) fn pause_leader(draft: &mut Draft<'_>) {
+    draft.plan.leader_first = true;
+    pause(draft);
 }
 
-pub(super) fn pause(draft: &mut Draft<'_>) {
-    draft.plan.leader_first = draft.plan.fault == Fault::PauseLeader;
+pub(in crate::fault) fn pause(draft: &mut Draft<'_>) {
     let time = draft.dice.millis(700, 6_000);
     draft.at(Duration::ZERO, Act::Pause(0));
     draft.at(time, Act::Resume(0));
     draft.plan.detail = format!("for {time:?}");
 }
 
-pub(super) fn restart(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn restart(draft: &mut Draft<'_>) {
     let nodes = draft.nodes;
     draft.strike(nodes);
     let mut time = Duration::ZERO;
@@ -77,16 +79,13 @@ pub(super) fn restart(draft: &mut Draft<'_>) {
     draft.plan.detail = format!("{nodes} nodes, one after the other");
 }
 
-pub(super) fn clock_jump(draft: &mut Draft<'_>) {
+pub(in crate::fault) fn clock_jump(draft: &mut Draft<'_>) {
     let nodes = if draft.dice.chance(30) { draft.nodes } else { 1 };
     draft.strike(nodes);
     let same_for_all = draft.dice.chance(50).then(|| shift(draft));
     let mut jumps = Vec::new();
     for rank in 0..nodes {
-        let seconds = match same_for_all {
-            Some(seconds) => seconds,
-            None => shift(draft),
-        };
+        let seconds = same_for_all.unwrap_or_else(|| shift(draft));
         draft.at(draft.plan.steps.len() as u32 * millis(10), Act::ShiftClock(rank, seconds));
         jumps.push(format!("{seconds} s"));
     }
