@@ -166,7 +166,7 @@ fn add(path: &Path, date: String, args: &Args, sum: &Sum) -> Result<(), String> 
         unknown: sum.unknown,
         broken: sum.failing,
     };
-    ledger::append_simulated(path, entry).map(drop).map_err(|error| error.to_string())
+    ledger::append_simulated(path, entry).map(drop).map_err(|error| format!("{error:#}"))
 }
 
 /// Adds what came out of a run, and says so if that is bad.

@@ -4,9 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result};
 use kvorum_rig::dice::Dice;
-
-use crate::cluster::HarnessError;
 
 /// The last bytes of a write-ahead log that certainly belong to what was written last.
 const LAST: u64 = 12;
@@ -49,7 +48,7 @@ impl Place {
     ];
 
     /// The folders of its files, and how names of these begin and end.
-    fn search(self, data: &Path) -> Result<(Vec<PathBuf>, &'static [Name]), HarnessError> {
+    fn search(self, data: &Path) -> Result<(Vec<PathBuf>, &'static [Name])> {
         let log = || vec![data.join("log")];
         Ok(match self {
             Self::LogTable => (log(), &[Name("", ".sst")]),
@@ -89,32 +88,32 @@ const GUIDES: &[Name] = &[Name("CURRENT", ""), Name("MANIFEST-", "")];
 
 /// Turns some bits of one file in a data folder, and says which: of that kind, or of
 /// another one if there is none of it. `None` if there is nothing to damage.
-pub fn flip(data: &Path, place: Place, seed: u64, bits: usize) -> Result<Option<String>, HarnessError> {
+pub fn flip(data: &Path, place: Place, seed: u64, bits: usize) -> Result<Option<String>> {
     let found = [place, Place::StateTable, Place::LogTable, Place::LogAhead].into_iter().map(|place| {
         let files = files_of(data, place)?;
         Ok((place, files))
     });
-    let found = found.collect::<Result<Vec<_>, HarnessError>>()?;
+    let found = found.collect::<Result<Vec<_>>>()?;
     let Some((place, files)) = found.iter().find(|(_, files)| !files.is_empty()) else { return Ok(None) };
     let mut dice = Dice::new(seed);
     // The newest one has the end.
     let newest = files.last().filter(|_| *place == Place::LogEnd);
     let path = newest.unwrap_or_else(|| draw(files, &mut dice));
-    let what = || HarnessError::io(format!("damaging {}", path.display()));
-    let file = File::options().read(true).write(true).open(path).map_err(what())?;
-    let length = file.metadata().map_err(what())?.len();
+    let what = || format!("damaging {}", path.display());
+    let file = File::options().read(true).write(true).open(path).with_context(what)?;
+    let length = file.metadata().with_context(what)?.len();
     let (from, to) = place.part(length);
     let mut turned = Vec::new();
     for _ in 0..bits {
         let at = from + dice.below((to - from).max(1) as usize) as u64;
         let bit = dice.below(8);
         let mut byte = [0];
-        file.read_exact_at(&mut byte, at).map_err(what())?;
+        file.read_exact_at(&mut byte, at).with_context(what)?;
         let [old] = byte;
-        file.write_all_at(&[old ^ (1 << bit)], at).map_err(what())?;
+        file.write_all_at(&[old ^ (1 << bit)], at).with_context(what)?;
         turned.push(format!("{at}.{bit}"));
     }
-    file.sync_all().map_err(what())?;
+    file.sync_all().with_context(what)?;
     let inside = path.strip_prefix(data).unwrap_or(path).display();
     let bits = if bits == 1 { "bit" } else { "bits" };
     Ok(Some(format!("{bits} {} of {inside} ({length} bytes)", turned.join(", "))))
@@ -138,7 +137,7 @@ fn draw<'f>(files: &'f [PathBuf], dice: &mut Dice) -> &'f PathBuf {
 }
 
 /// The files of a kind that hold something, sorted.
-fn files_of(data: &Path, place: Place) -> Result<Vec<PathBuf>, HarnessError> {
+fn files_of(data: &Path, place: Place) -> Result<Vec<PathBuf>> {
     let (folders, names) = place.search(data)?;
     let mut files = Vec::new();
     for folder in folders {
@@ -153,18 +152,18 @@ fn files_of(data: &Path, place: Place) -> Result<Vec<PathBuf>, HarnessError> {
     Ok(files)
 }
 
-fn folders(folder: &Path) -> Result<Vec<PathBuf>, HarnessError> {
+fn folders(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(entries(folder)?.into_iter().filter(|path| path.is_dir()).collect())
 }
 
-fn entries(folder: &Path) -> Result<Vec<PathBuf>, HarnessError> {
-    let what = || HarnessError::io(format!("listing {}", folder.display()));
+fn entries(folder: &Path) -> Result<Vec<PathBuf>> {
+    let what = || format!("listing {}", folder.display());
     let list = match fs::read_dir(folder) {
         Ok(list) => list,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(what()(error)),
+        Err(error) => return Err(error).with_context(what),
     };
-    list.map(|entry| entry.map(|entry| entry.path()).map_err(what())).collect()
+    list.map(|entry| entry.map(|entry| entry.path()).with_context(what)).collect()
 }
 
 #[cfg(test)]

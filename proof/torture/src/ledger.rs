@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 pub use self::restored::Restored;
 pub use self::rotten::Rotten;
 pub use self::simulated::Simulated;
+use anyhow::{Context as _, Result, anyhow, ensure};
+
 use self::table::{Cells, Line, NOTHING, optional};
 use crate::timeline::Kind;
 
@@ -103,42 +105,6 @@ pub struct Entry {
     pub mutant: Option<String>,
 }
 
-/// Why a run can't be added.
-#[derive(Debug, thiserror::Error)]
-pub enum LedgerError {
-    /// The file can't be used.
-    #[error("cannot {action} {path}: {source}", path = path.display())]
-    File {
-        /// The action that failed.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Why not.
-        source: std::io::Error,
-    },
-    /// The file is not what was written last.
-    #[error(
-        "{path}, line {line}: {reason}; the ledger was damaged or edited, so nothing was written: restore it",
-        path = path.display()
-    )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// The first line that is not as it was written.
-        line: usize,
-        /// The fault of the line.
-        reason: String,
-    },
-    /// A text of the run can't stand in a table.
-    #[error("{field} {text:?} can't stand in a table: it must be a line without bars, and not be empty")]
-    Unfit {
-        /// Which field.
-        field: &'static str,
-        /// Its text.
-        text: String,
-    },
-}
-
 /// All runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ledger {
@@ -157,7 +123,7 @@ pub struct Ledger {
 /// # Errors
 /// When the run does not fit, or the file is damaged or can't be written; it is then as it
 /// was before.
-pub fn append(path: &Path, entry: Entry) -> Result<Ledger, LedgerError> {
+pub fn append(path: &Path, entry: Entry) -> Result<Ledger> {
     check_texts([
         ("date", Some(&entry.date)),
         ("commit", Some(&entry.commit)),
@@ -170,7 +136,7 @@ pub fn append(path: &Path, entry: Entry) -> Result<Ledger, LedgerError> {
 ///
 /// # Errors
 /// As there.
-pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger, LedgerError> {
+pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger> {
     check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
     update(path, |ledger| ledger.restored.push(entry))
 }
@@ -179,7 +145,7 @@ pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger, LedgerErr
 ///
 /// # Errors
 /// As there.
-pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger, LedgerError> {
+pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger> {
     check_texts([
         ("date", Some(&entry.date)),
         ("commit", Some(&entry.commit)),
@@ -193,7 +159,7 @@ pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger, LedgerError> 
 ///
 /// # Errors
 /// As there.
-pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger, LedgerError> {
+pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger> {
     check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
     update(path, |ledger| ledger.simulated.push(entry))
 }
@@ -202,7 +168,7 @@ pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger, LedgerE
 ///
 /// # Errors
 /// As [`append`], and when the other one can't be read.
-pub fn merge(path: &Path, other: &Path) -> Result<Ledger, LedgerError> {
+pub fn merge(path: &Path, other: &Path) -> Result<Ledger> {
     let more = Ledger::load(other)?;
     update(path, |ledger| {
         ledger.entries.extend(more.entries);
@@ -226,15 +192,16 @@ pub fn date() -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-fn check_texts<const N: usize>(fields: [(&'static str, Option<&String>); N]) -> Result<(), LedgerError> {
+fn check_texts<const N: usize>(fields: [(&'static str, Option<&String>); N]) -> Result<()> {
     for (field, text) in fields.into_iter().filter_map(|(field, text)| Some((field, text?))) {
         let unfit = text.is_empty()
             || text == NOTHING
             || text.trim() != text
             || text.chars().any(|character| character == '|' || character.is_control());
-        if unfit {
-            return Err(LedgerError::Unfit { field, text: text.clone() });
-        }
+        ensure!(
+            !unfit,
+            "{field} {text:?} can't stand in a table: it must be a line without bars, and not be empty"
+        );
     }
     Ok(())
 }
@@ -321,7 +288,7 @@ pub fn rotten_table(entries: &[Rotten]) -> String {
 }
 
 /// Reads the ledger at `path`, changes it and writes it again.
-fn update(path: &Path, change: impl FnOnce(&mut Ledger)) -> Result<Ledger, LedgerError> {
+fn update(path: &Path, change: impl FnOnce(&mut Ledger)) -> Result<Ledger> {
     let mut ledger = Ledger::load(path)?;
     change(&mut ledger);
     ledger.save(path)?;
@@ -333,27 +300,23 @@ impl Ledger {
     ///
     /// # Errors
     /// When it can't be read, or is not as it was written.
-    pub fn load(path: &Path) -> Result<Self, LedgerError> {
-        match std::fs::read_to_string(path) {
-            Ok(text) => Self::parse(&text).map_err(|(line, reason)| LedgerError::Damaged {
-                path: path.to_owned(),
-                line,
-                reason,
-            }),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(source) => Err(LedgerError::File { action: "read", path: path.to_owned(), source }),
-        }
+    pub fn load(path: &Path) -> Result<Self> {
+        let text = match std::fs::read_to_string(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        Self::parse(&text).map_err(|(line, reason)| {
+            let advice = "the ledger was damaged or edited, so nothing was written: restore it";
+            anyhow!("{}, line {line}: {reason}; {advice}", path.display())
+        })
     }
 
-    fn save(&self, path: &Path) -> Result<(), LedgerError> {
+    fn save(&self, path: &Path) -> Result<()> {
         // So that a run that is broken off leaves a whole file.
         let draft = path.with_extension("md.new");
-        let failed = |action, path: &Path| {
-            let path = path.to_owned();
-            move |source| LedgerError::File { action, path, source }
-        };
-        std::fs::write(&draft, self.render()).map_err(failed("write", &draft))?;
-        std::fs::rename(&draft, path).map_err(failed("replace", path))
+
+        std::fs::write(&draft, self.render()).with_context(|| format!("cannot write {}", draft.display()))?;
+        std::fs::rename(&draft, path).with_context(|| format!("cannot replace {}", path.display()))
     }
 
     /// The text of the file.

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
 use kvorum_rig::dice::Dice;
-use kvorum_torture::fault::{Fault, UnknownFault};
+use kvorum_torture::fault::Fault;
 use kvorum_torture::ledger;
-use kvorum_torture::rot::{Account, Series, SeriesError};
-use kvorum_torture::run::{Plan, Ran, RunError, judge, run};
+use kvorum_torture::rot::{Account, Series};
+use kvorum_torture::run::{Plan, Ran, judge, run};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Seeds are drawn below it: short enough to be typed.
@@ -183,43 +184,24 @@ const MUTANTS: [(&str, &str); 12] = [
     ("vote-after-loss", ROT),
 ];
 
-/// Why the program ends early.
-#[derive(Debug, thiserror::Error)]
-enum Trouble {
-    #[error(transparent)]
-    Run(#[from] RunError),
-    #[error(transparent)]
-    Fault(#[from] UnknownFault),
-    #[error(transparent)]
-    Ledger(#[from] ledger::LedgerError),
-    #[error(transparent)]
-    Series(#[from] SeriesError),
-    #[error("ended by {0} before the verdict; the nodes are stopped")]
-    Interrupted(&'static str),
-    #[error("cannot {0}: {1}")]
-    System(&'static str, std::io::Error),
-    #[error("there is no planted bug {0:?}; there are {list}", list = MUTANTS.map(|(name, _)| name).join(", "))]
-    Mutant(String),
-}
-
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
     // Dropping the work ends all nodes and unmounts their disks.
     let done = tokio::select! {
         done = carry_out(Cli::parse().command) => done,
-        signal = interrupted() => signal.and_then(|name| Err(Trouble::Interrupted(name))),
+        signal = interrupted() => signal.and_then(|name| bail!("ended by {name} before the verdict; the nodes are stopped")),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(BROKEN),
-        Err(trouble) => {
-            warn(&format!("error: {trouble}"));
+        Err(error) => {
+            warn(&format!("error: {error:#}"));
             ExitCode::from(FAILED)
         }
     }
 }
 
-async fn carry_out(command: Command) -> Result<bool, Trouble> {
+async fn carry_out(command: Command) -> Result<bool> {
     match command {
         Command::Run(args) => run_all(&args).await,
         Command::Check { folder, ledger } => check(&folder, ledger.as_deref()).await,
@@ -239,8 +221,8 @@ async fn carry_out(command: Command) -> Result<bool, Trouble> {
 }
 
 /// Waits until somebody wants the program to end.
-async fn interrupted() -> Result<&'static str, Trouble> {
-    let listen = |kind| signal(kind).map_err(|error| Trouble::System("listen for signals", error));
+async fn interrupted() -> Result<&'static str> {
+    let listen = |kind| signal(kind).context("cannot listen for signals");
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     tokio::select! {
         _ = interrupt.recv() => Ok("SIGINT"),
@@ -258,7 +240,7 @@ fn warn(text: &str) {
     eprintln!("{text}");
 }
 
-async fn run_all(args: &RunArgs) -> Result<bool, Trouble> {
+async fn run_all(args: &RunArgs) -> Result<bool> {
     let mut seed = args.seed.unwrap_or_else(random_seed);
     let mut all_passed = true;
     for _ in 0..args.runs {
@@ -271,7 +253,7 @@ async fn run_all(args: &RunArgs) -> Result<bool, Trouble> {
 }
 
 /// Makes many short runs with flipped bits.
-async fn rot(args: RotArgs) -> Result<bool, Trouble> {
+async fn rot(args: RotArgs) -> Result<bool> {
     let series = Series {
         binary: args.binary,
         commit: args.commit,
@@ -295,7 +277,7 @@ async fn rot(args: RotArgs) -> Result<bool, Trouble> {
 }
 
 /// Makes some of these runs with a planted bug.
-async fn rot_with(common: &Common, mutant: &str) -> Result<Vec<ledger::Rotten>, Trouble> {
+async fn rot_with(common: &Common, mutant: &str) -> Result<Vec<ledger::Rotten>> {
     let series = Series {
         binary: common.binary.clone(),
         commit: common.commit.clone(),
@@ -308,7 +290,7 @@ async fn rot_with(common: &Common, mutant: &str) -> Result<Vec<ledger::Rotten>, 
         ledger: None,
         mutant: Some(mutant.to_owned()),
     };
-    Ok(series.run(tell_rot).await?)
+    series.run(tell_rot).await
 }
 
 /// Tells how a short run ended.
@@ -320,7 +302,7 @@ fn tell_rot(entry: &ledger::Rotten, account: &Account) {
     }
 }
 
-async fn check(folder: &Path, ledger: Option<&Path>) -> Result<bool, Trouble> {
+async fn check(folder: &Path, ledger: Option<&Path>) -> Result<bool> {
     let ran = judge(folder).await?;
     let passed = show(&ran);
     note(ledger, ran)?;
@@ -328,20 +310,24 @@ async fn check(folder: &Path, ledger: Option<&Path>) -> Result<bool, Trouble> {
 }
 
 /// Adds a run to a ledger, if there is one.
-fn note(ledger: Option<&Path>, ran: Ran) -> Result<(), ledger::LedgerError> {
+fn note(ledger: Option<&Path>, ran: Ran) -> Result<()> {
     let Some(path) = ledger else { return Ok(()) };
     ledger::append(path, ran.entry)?;
     ran.restored.map_or(Ok(()), |restored| ledger::append_restored(path, restored).map(drop))
 }
 
 /// Lets each planted bug loose until it is caught.
-async fn hunt(args: &MutantArgs) -> Result<bool, Trouble> {
+async fn hunt(args: &MutantArgs) -> Result<bool> {
     let heads = ["| planted bug | caught | minutes | runs | by |", "| --- | --- | --- | --- | --- |"];
     let mut rows: Vec<_> = heads.map(str::to_owned).into();
     let mut all_caught = true;
     for mutant in &args.only {
-        let known = MUTANTS.iter().find(|(name, _)| name == mutant);
-        let (_, aimed) = known.ok_or_else(|| Trouble::Mutant(mutant.clone()))?;
+        let Some((_, aimed)) = MUTANTS.iter().find(|(name, _)| name == mutant) else {
+            bail!(
+                "there is no planted bug {mutant:?}; there are {}",
+                MUTANTS.map(|(name, _)| name).join(", ")
+            );
+        };
         let mut common = args.common.clone();
         if common.faults.is_empty() {
             common.faults = aimed.split(',').map(ToOwned::to_owned).collect();
@@ -373,7 +359,7 @@ async fn hunt(args: &MutantArgs) -> Result<bool, Trouble> {
     Ok(all_caught)
 }
 
-async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Trouble> {
+async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran> {
     let root = match &common.folder {
         Some(folder) => folder.clone(),
         None => temporary(),
@@ -417,11 +403,11 @@ async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran, Tr
         pause: Duration::from_millis(common.pause),
         restores: common.restores,
         commit: common.commit.clone(),
-        date: ledger::date().map_err(|error| Trouble::System("ask `date` for the date", error))?,
+        date: ledger::date().context("cannot ask `date` for the date")?,
         mutant: mutant.map(ToOwned::to_owned),
         command,
     };
-    Ok(run(&plan).await?)
+    run(&plan).await
 }
 
 /// A folder for runs of this process.

@@ -9,6 +9,7 @@ use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use anyhow::{Context as _, Result, anyhow};
 use serde::{Deserialize, Serialize};
 
 use crate::history::{History, Holding, Nanos, NodeState, Operation, RestoredState, WatchLog};
@@ -44,42 +45,6 @@ impl Clock {
     }
 }
 
-/// Why a history can't be written or read.
-#[derive(Debug, thiserror::Error)]
-pub enum RecordError {
-    /// The file can't be used.
-    #[error("cannot {action} {path}: {source}", path = path.display())]
-    File {
-        /// The action that failed.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Why not.
-        source: std::io::Error,
-    },
-    /// Something can't be written as JSON, or is not what was expected.
-    #[error("a file of the run makes no sense: {0}")]
-    Json(#[from] serde_json::Error),
-    /// A line is none of a history.
-    #[error("{path}, line {line}: {source}", path = path.display())]
-    Line {
-        /// The file.
-        path: PathBuf,
-        /// Which line, counted from 1.
-        line: usize,
-        /// The fault of the line.
-        source: serde_json::Error,
-    },
-    /// The last line of all is missing, or is not the last, or counts other lines.
-    #[error("{path} is not whole: {reason}", path = path.display())]
-    Torn {
-        /// The file.
-        path: PathBuf,
-        /// How that shows.
-        reason: String,
-    },
-}
-
 /// One line of the file.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -112,13 +77,9 @@ impl History {
     ///
     /// # Errors
     /// When the file can't be written.
-    pub fn save(&self, folder: &Path) -> Result<PathBuf, RecordError> {
+    pub fn save(&self, folder: &Path) -> Result<PathBuf> {
         let path = folder.join(FILE);
-        self.write_to(&path).map_err(|source| RecordError::File {
-            action: "write",
-            path: path.clone(),
-            source,
-        })?;
+        self.write_to(&path).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     }
 
@@ -145,24 +106,21 @@ impl History {
     ///
     /// # Errors
     /// When the file can't be read, or is not all of a history.
-    pub fn load(folder: &Path) -> Result<Self, RecordError> {
+    pub fn load(folder: &Path) -> Result<Self> {
         let path = folder.join(FILE);
-        let unreadable = |source| RecordError::File { action: "read", path: path.clone(), source };
-        let torn = |reason: String| RecordError::Torn { path: path.clone(), reason };
-        let lines = BufReader::new(File::open(&path).map_err(unreadable)?).lines();
+        let unreadable = || format!("cannot read {}", path.display());
+        let torn = |reason: String| anyhow!("{} is not whole: {reason}", path.display());
+        let lines = BufReader::new(File::open(&path).with_context(unreadable)?).lines();
         let mut history = Self::default();
         let mut end = None;
         for (index, line) in lines.enumerate() {
-            let line = line.map_err(unreadable)?;
+            let line = line.with_context(unreadable)?;
             if end.is_some() {
                 return Err(torn(format!("line {} follows its end", index + 1)));
             }
-            let line = serde_json::from_str(&line).map_err(|source| RecordError::Line {
-                path: path.clone(),
-                line: index + 1,
-                source,
-            })?;
-            match line {
+            match serde_json::from_str(&line)
+                .with_context(|| format!("{}, line {}", path.display(), index + 1))?
+            {
                 Line::Operation(operation) => history.operations.push(operation),
                 Line::Watch(watch) => history.watches.push(watch),
                 Line::Holding(holding) => history.holdings.push(holding),
@@ -292,7 +250,7 @@ mod tests {
         let lines: Vec<_> = whole.lines().collect();
         let refused = |text: String| {
             std::fs::write(&path, text).unwrap();
-            History::load(folder.path()).unwrap_err().to_string()
+            format!("{:#}", History::load(folder.path()).unwrap_err())
         };
         assert!(refused(lines[..lines.len() - 1].join("\n")).ends_with("its last line is missing"));
         assert!(refused(lines[1..].join("\n")).contains("it should have 26 lines, and has 25"));

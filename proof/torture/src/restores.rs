@@ -11,6 +11,7 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use futures_util::future::join_all;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
@@ -19,7 +20,7 @@ use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, HarnessError, read_records};
+use crate::cluster::{Cluster, read_records};
 use crate::history::{Moment, Nanos, Record, RestoredState};
 use crate::record::Clock;
 
@@ -112,10 +113,10 @@ impl Restorer {
     ///
     /// # Errors
     /// When there are no ports left.
-    pub fn of(cluster: &mut Cluster, clock: Clock) -> Result<Self, HarnessError> {
+    pub fn of(cluster: &mut Cluster, clock: Clock) -> Result<Self> {
         let archive = cluster.settings().archive.clone().unwrap_or_default();
         let root = cluster.settings().folder.clone();
-        let root = root.canonicalize().map_err(HarnessError::io(format!("finding {}", root.display())))?;
+        let root = root.canonicalize().with_context(|| format!("finding {}", root.display()))?;
         let mut lanes = Vec::new();
         for number in 1..=LANES {
             let folder = root.join(format!("restored-{number}"));
@@ -167,7 +168,7 @@ impl Restorer {
     ///
     /// # Errors
     /// When it does not get there: whatever its target did, nothing may be lost.
-    pub async fn wait_for(&self, revision: i64, cluster: &mut Cluster) -> Result<(), String> {
+    pub async fn wait_for(&self, revision: i64, cluster: &mut Cluster) -> Result<()> {
         let begun = Instant::now();
         loop {
             let newest = self.windows().await.last().map(|window| window.to.revision);
@@ -175,12 +176,12 @@ impl Restorer {
                 return Ok(());
             }
             if begun.elapsed() > ARCHIVE_LIMIT {
-                return Err(format!(
+                bail!(
                     "the nodes are at revision {revision}, and {ARCHIVE_LIMIT:?} after all was whole the archive \
                      ends at {newest:?}"
-                ));
+                );
             }
-            cluster.tend(ARCHIVE_LOOK).await.map_err(|error| error.to_string())?;
+            cluster.tend(ARCHIVE_LOOK).await?;
         }
     }
 
@@ -209,7 +210,7 @@ impl Restorer {
                 restores.states.push(RestoredState { wanted, revision, records });
             }
             Err(error) => {
-                restores.broken.push(format!("{} was not restored: {error}", file.display()));
+                restores.broken.push(format!("{} was not restored: {error:#}", file.display()));
             }
         }
         restores
@@ -217,7 +218,7 @@ impl Restorer {
 
     async fn restore(&self, lane: &Lane, wish: Wish, windows: &[Window]) -> Restores {
         let mut restores = Restores::default();
-        let told = |error: String| format!("the state of {wish:?} was not restored: {error}");
+        let told = |error: Error| format!("the state of {wish:?} was not restored: {error:#}");
         let (flag, value) = match wish {
             Wish::Revision(revision) => ("--to-revision", revision.to_string()),
             Wish::Time(time_ms) => ("--at", time_ms.to_string()),
@@ -238,48 +239,43 @@ impl Restorer {
     }
 
     /// Makes the folder of a node, by further arguments of `kvorum restore`.
-    async fn lay(&self, lane: &Lane, from: &Path, more: &[&str]) -> Result<Report, String> {
+    async fn lay(&self, lane: &Lane, from: &Path, more: &[&str]) -> Result<Report> {
         // Of the restore before, of which nothing is needed any more.
         let _ = tokio::fs::remove_dir_all(&lane.folder).await;
         let made = tokio::fs::create_dir_all(&lane.folder).await;
-        made.map_err(|error| format!("creating {}: {error}", lane.folder.display()))?;
+        made.with_context(|| format!("creating {}", lane.folder.display()))?;
         let mut command = command(&self.binary);
         command.args(["restore", "--json"]).args(more).arg("--from").arg(from);
         command.arg("--data-dir").arg(lane.data());
         let output = run(command).await?;
         if output.status.success() {
-            return serde_json::from_slice(&output.stdout).map_err(|error| error.to_string());
+            return Ok(serde_json::from_slice(&output.stdout)?);
         }
         let said = String::from_utf8_lossy(&output.stderr);
-        Err(format!("`kvorum restore {}` ended with {}: {}", more.join(" "), output.status, said.trim()))
+        bail!("`kvorum restore {}` ended with {}: {}", more.join(" "), output.status, said.trim())
     }
 
     /// Starts the node of that folder, and reads what it has.
-    async fn show(&self, lane: &Lane, report: &Report) -> Result<BTreeMap<String, Record>, String> {
+    async fn show(&self, lane: &Lane, report: &Report) -> Result<BTreeMap<String, Record>> {
         let log = std::fs::File::create(lane.log());
-        let log = log.map_err(|error| format!("creating {}: {error}", lane.log().display()))?;
+        let log = log.with_context(|| format!("creating {}", lane.log().display()))?;
         let mut command = command(&self.binary);
         command.args(["serve", "--http-addr", &lane.address, "--raft-workers", "1", "--http-workers", "1"]);
         command.args(["--disk-reserve-bytes", "0", "--data-dir"]).arg(lane.data());
         command.envs(self.secret.iter().map(|secret| ("KVORUM_CLUSTER_SECRET", secret)));
         let node = command.stdout(Stdio::null()).stderr(log).spawn();
-        let mut node = node.map_err(|error| format!("starting {}: {error}", self.binary.display()))?;
+        let mut node = node.with_context(|| format!("starting {}", self.binary.display()))?;
         // By which the next run finds it, should this one be killed.
         let pid = node.id().map(|id| id.to_string()).unwrap_or_default();
         let noted = std::fs::write(lane.folder.join("pid"), pid);
         let read = self.read(&mut node, &lane.address, report.bumped_revision).await;
         // It may have ended by itself, which was seen then.
         let _ = node.kill().await;
-        noted.map_err(|error| format!("noting a process's id: {error}"))?;
-        read.map_err(|error| format!("{error}; the end of its log:\n{}", end_of(&lane.log())))
+        noted.context("noting a process's id")?;
+        read.map_err(|error| anyhow!("{error:#}; the end of its log:\n{}", end_of(&lane.log())))
     }
 
-    async fn read(
-        &self,
-        node: &mut Child,
-        address: &str,
-        revision: i64,
-    ) -> Result<BTreeMap<String, Record>, String> {
+    async fn read(&self, node: &mut Child, address: &str, revision: i64) -> Result<BTreeMap<String, Record>> {
         // At exactly that revision: leases that end from now on change nothing of it.
         let at = format!("&revision={revision}");
         let end = Instant::now() + LIMIT;
@@ -287,13 +283,13 @@ impl Restorer {
             let seen = match read_records(&self.http, address, &at, revision).await {
                 Ok(Some(records)) => return Ok(records),
                 Ok(None) => "it did not answer".to_owned(),
-                Err(error) => error,
+                Err(error) => format!("{error:#}"),
             };
             if let Ok(Some(status)) = node.try_wait() {
-                return Err(format!("the restored node ended by itself with {status}"));
+                bail!("the restored node ended by itself with {status}");
             }
             if Instant::now() >= end {
-                return Err(format!("the restored node shows nothing within {LIMIT:?}: {seen}"));
+                bail!("the restored node shows nothing within {LIMIT:?}: {seen}");
             }
             sleep(LOOK).await;
         }
@@ -376,10 +372,10 @@ pub(crate) fn command(binary: &Path) -> Command {
 }
 
 /// Runs a command to its end, which must not take for ever.
-pub(crate) async fn run(mut command: Command) -> Result<Output, String> {
+pub(crate) async fn run(mut command: Command) -> Result<Output> {
     match timeout(LIMIT, command.output()).await {
-        Ok(output) => output.map_err(|error| format!("running the server's binary: {error}")),
-        Err(_) => Err(format!("it did not end within {LIMIT:?}")),
+        Ok(output) => output.context("running the server's binary"),
+        Err(_) => bail!("it did not end within {LIMIT:?}"),
     }
 }
 

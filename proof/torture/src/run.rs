@@ -9,15 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use kvorum_rig::dice::Dice;
 use serde::{Deserialize, Serialize};
 
 use crate::check;
-use crate::cluster::{Cluster, HarnessError, IMAGE_BYTES, Settings, image_disks_work};
+use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
 use crate::fault::{Fault, Nemesis};
 use crate::history::{History, Nanos, NodeState, Outcome};
 use crate::ledger::{Entry, Restored};
-use crate::record::{Clock, RecordError};
+use crate::record::Clock;
 use crate::report::{self, Check, Problem, Run, Verdict};
 use crate::restores::{Restorer, Restores};
 use crate::timeline::{Kind, Mishap};
@@ -91,30 +92,6 @@ impl Plan {
     }
 }
 
-/// Why a run could not take place.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// The cluster can't be made, or the harness failed.
-    #[error(transparent)]
-    Harness(#[from] HarnessError),
-    /// The history can't be written or read.
-    #[error(transparent)]
-    Record(#[from] RecordError),
-    /// Another file can't be.
-    #[error("cannot {action} {path}: {source}", path = path.display())]
-    File {
-        /// The action that failed.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Why not.
-        source: std::io::Error,
-    },
-    /// The judge of the history ended by itself.
-    #[error("the checkers failed: {0}")]
-    Checkers(String),
-}
-
 /// A run that took place.
 #[derive(Debug)]
 pub struct Ran {
@@ -145,9 +122,8 @@ struct Story {
 ///
 /// # Errors
 /// When it could not take place. A broken promise is no error but a verdict.
-pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
-    let made = |source| RunError::File { action: "create", path: plan.folder.clone(), source };
-    fs::create_dir_all(&plan.folder).map_err(made)?;
+pub async fn run(plan: &Plan) -> Result<Ran> {
+    fs::create_dir_all(&plan.folder).with_context(|| format!("cannot create {}", plan.folder.display()))?;
     let begun = Instant::now();
     let mut cluster = Cluster::form(settings(plan, begun)?).await?;
     let clock = Clock::since(begun);
@@ -167,7 +143,7 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
         clients.follow(cluster.endpoints(), inflict(plan, &mut nemesis, &mut cluster, &mut of_faults)).await;
     let is_whole = outcome.is_ok();
     if let Err(error) = outcome {
-        broken.push(problem("recovery", format!("the cluster did not recover: {error}")));
+        broken.push(problem("recovery", format!("the cluster did not recover: {error:#}")));
     }
     let mut joined = nemesis.take_recorded();
     broken.extend(joined.broken.drain(..).map(|text| problem("demands", text)));
@@ -177,14 +153,14 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
     let revision = states.iter().map(|state| state.revision).max().unwrap_or(0);
     let recorded = clients.stop(revision).await;
     let worked = clock.now();
-    let ended = |error: tokio::task::JoinError| Restores::failed(format!("restoring ended early: {error}"));
+    let ended = |error: tokio::task::JoinError| Restores::failed(format!("restoring ended early: {error:#}"));
     let mut made = restoring.await.unwrap_or_else(ended);
     let has_rest = !states.is_empty() && plan.restores > 0;
     if has_rest && let Err(error) = restorer.wait_for(revision, &mut cluster).await {
-        broken.push(problem("restores", error));
+        broken.push(problem("restores", format!("{error:#}")));
     }
     if let Err(error) = cluster.stop().await {
-        broken.push(problem("nodes", format!("the nodes could not be stopped: {error}")));
+        broken.push(problem("nodes", format!("the nodes could not be stopped: {error:#}")));
     }
     cluster.search_logs();
     broken.extend(
@@ -205,7 +181,7 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
     let history = History { restored: made.states, ..recorded.into_history(states) };
     history.save(&plan.folder)?;
     let story = Story { run: plan.facts(worked), mishaps: nemesis.mishaps().to_vec(), broken };
-    write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story).map_err(RecordError::from)?)?;
+    write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story)?)?;
     conclude(&plan.folder, story, history, nemesis.skipped()).await
 }
 
@@ -213,17 +189,17 @@ pub async fn run(plan: &Plan) -> Result<Ran, RunError> {
 ///
 /// # Errors
 /// When the folder does not hold all of a run.
-pub async fn judge(folder: &Path) -> Result<Ran, RunError> {
+pub async fn judge(folder: &Path) -> Result<Ran> {
     let path = folder.join("story.json");
-    let read = |source| RunError::File { action: "read", path: path.clone(), source };
-    let story = serde_json::from_slice(&fs::read(&path).map_err(read)?).map_err(RecordError::from)?;
+    let story = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let story = serde_json::from_slice(&story).context("a file of the run makes no sense")?;
     conclude(folder, story, History::load(folder)?, Vec::new()).await
 }
 
-fn settings(plan: &Plan, begun: Instant) -> Result<Settings, RunError> {
+fn settings(plan: &Plan, begun: Instant) -> Result<Settings> {
     let archive = plan.folder.join("archive");
     let made = fs::create_dir_all(&archive).and_then(|()| archive.canonicalize());
-    let archive = made.map_err(|source| RunError::File { action: "create", path: archive, source })?;
+    let archive = made.with_context(|| format!("cannot create {}", archive.display()))?;
     let settings = Settings::new(&plan.binary, &plan.folder, plan.nodes);
     let mut settings = settings.short_log().with_archive(archive);
     if plan.has_users {
@@ -237,7 +213,7 @@ fn settings(plan: &Plan, begun: Instant) -> Result<Settings, RunError> {
     settings.descriptors = Some(DESCRIPTORS);
     match image_disks_work(&plan.folder) {
         Ok(()) => settings.image_bytes = Some(IMAGE_BYTES),
-        Err(error) => say(&format!("no power is lost and no disk is full in this run: {error}")),
+        Err(error) => say(&format!("no power is lost and no disk is full in this run: {error:#}")),
     }
     if settings.preload.is_none() {
         say("no disk fails and no clock jumps in this run: the library for it is missing");
@@ -252,12 +228,7 @@ fn say(text: &str) {
 }
 
 /// Lets the faults of the plan happen.
-async fn inflict(
-    plan: &Plan,
-    nemesis: &mut Nemesis,
-    cluster: &mut Cluster,
-    dice: &mut Dice,
-) -> Result<(), HarnessError> {
+async fn inflict(plan: &Plan, nemesis: &mut Nemesis, cluster: &mut Cluster, dice: &mut Dice) -> Result<()> {
     let Some(times) = plan.each else {
         return nemesis.run(cluster, Instant::now() + plan.duration, dice).await;
     };
@@ -276,7 +247,7 @@ async fn rest(cluster: &mut Cluster, broken: &mut Vec<Problem>) -> Vec<NodeState
         cluster.final_states(REST_LIMIT).await
     };
     resting.await.unwrap_or_else(|error| {
-        broken.push(problem("recovery", format!("the nodes did not come to rest: {error}")));
+        broken.push(problem("recovery", format!("the nodes did not come to rest: {error:#}")));
         Vec::new()
     })
 }
@@ -290,7 +261,7 @@ async fn conclude(
     story: Story,
     history: History,
     skipped: Vec<(&'static str, u64)>,
-) -> Result<Ran, RunError> {
+) -> Result<Ran> {
     let Story { run, mishaps, broken } = story;
     // It takes long, and the nodes are gone: nothing waits for it.
     let judging = tokio::task::spawn_blocking(move || {
@@ -299,7 +270,7 @@ async fn conclude(
             if history.final_states.is_empty() { check::Verdict::default() } else { check::check(&history) };
         (history, found)
     });
-    let (history, found) = judging.await.map_err(|error| RunError::Checkers(error.to_string()))?;
+    let (history, found) = judging.await.context("the checkers failed")?;
     let verdict = verdict_of(broken, found);
     let entry = entry_of(&run, &history, &mishaps, &verdict);
     let restored = restored_of(&run, &history, &verdict);
@@ -374,7 +345,6 @@ fn restored_of(run: &Run, history: &History, verdict: &Verdict) -> Option<Restor
     Some(entry).filter(|entry| run.mutant.is_none() && entry.moments + entry.broken > 0)
 }
 
-fn write(path: &Path, content: &[u8]) -> Result<(), RunError> {
-    let failed = |source| RunError::File { action: "write", path: path.to_owned(), source };
-    fs::write(path, content).map_err(failed)
+fn write(path: &Path, content: &[u8]) -> Result<()> {
+    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))
 }

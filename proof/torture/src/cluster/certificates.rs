@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use anyhow::{Context as _, Result};
 use kvorum_certs::{Authority, Certified, Role, Subject};
 use kvorum_client_tls::Tls;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::links::CLIENTS;
 
-use super::error::HarnessError;
 use crate::history::NodeId;
 
 /// Longer than any run, whatever is done to clocks.
@@ -21,6 +21,8 @@ const AUTHORITY: &str = "authority";
 const FORMER: &str = "clients-before";
 /// The file with the authority's list of revoked certificates.
 const REVOKED: &str = "revoked.pem";
+/// The beginning of errors of the authority.
+const MAKING: &str = "making certificates";
 
 /// A folder with an authority, what it has signed, and what it has revoked.
 #[derive(Debug)]
@@ -32,12 +34,12 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// An authority that has revoked nothing, and a certificate for clients.
-    pub(super) fn create(folder: PathBuf) -> Result<Self, HarnessError> {
-        fs::create_dir_all(&folder).map_err(HarnessError::io(format!("creating {}", folder.display())))?;
+    pub(super) fn create(folder: PathBuf) -> Result<Self> {
+        fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
         let certificates = Self { folder, former: Vec::new() };
-        let authority = Authority::new(AUTHORITY, DAYS)?;
+        let authority = Authority::new(AUTHORITY, DAYS).context(MAKING)?;
         certificates.save(AUTHORITY, &authority.certified())?;
-        certificates.write(REVOKED, &authority.revoke([], DAYS)?)?;
+        certificates.write(REVOKED, &authority.revoke([], DAYS).context(MAKING)?)?;
         certificates.issue(CLIENTS)?;
         Ok(certificates)
     }
@@ -53,7 +55,7 @@ impl Certificates {
     }
 
     /// Gives a node its first certificate, and the flags by which it uses that on all its links.
-    pub(super) fn introduce(&self, node: NodeId) -> Result<Vec<(String, String)>, HarnessError> {
+    pub(super) fn introduce(&self, node: NodeId) -> Result<Vec<(String, String)>> {
         self.issue(node)?;
         let [certificate, key] = files_of(&name_of(node));
         let [authority, _] = files_of(AUTHORITY);
@@ -72,7 +74,7 @@ impl Certificates {
     }
 
     /// Replaces the certificate of a node, or that of the clients. The former one is still good.
-    pub(super) fn replace(&mut self, owner: NodeId) -> Result<(), HarnessError> {
+    pub(super) fn replace(&mut self, owner: NodeId) -> Result<()> {
         let former = self.load(&name_of(owner))?;
         if owner == CLIENTS {
             self.save(FORMER, &former)?;
@@ -83,46 +85,46 @@ impl Certificates {
     }
 
     /// Revokes all certificates that were replaced.
-    pub(super) fn revoke_former(&mut self) -> Result<(), HarnessError> {
+    pub(super) fn revoke_former(&mut self) -> Result<()> {
         let earlier = self.read(REVOKED)?;
         let former = std::mem::take(&mut self.former);
-        let list = self.authority()?.revoke_more(&earlier, former.iter().map(String::as_str), DAYS)?;
-        self.write(REVOKED, &list)
+        let list = self.authority()?.revoke_more(&earlier, former.iter().map(String::as_str), DAYS);
+        self.write(REVOKED, &list.context(MAKING)?)
     }
 
-    fn issue(&self, owner: NodeId) -> Result<(), HarnessError> {
+    fn issue(&self, owner: NodeId) -> Result<()> {
         let (name, hosts) = (name_of(owner), HOSTS.map(str::to_owned));
         let role = if owner == CLIENTS { Role::Client } else { Role::Member };
         let subject = Subject { name: &name, hosts: &hosts, days: DAYS, ..Subject::default() };
-        self.save(&name, &self.authority()?.issue(&subject, role)?)
+        self.save(&name, &self.authority()?.issue(&subject, role).context(MAKING)?)
     }
 
-    fn authority(&self) -> Result<Authority, HarnessError> {
-        Ok(Authority::load(&self.load(AUTHORITY)?)?)
+    fn authority(&self) -> Result<Authority> {
+        Authority::load(&self.load(AUTHORITY)?).context(MAKING)
     }
 
-    fn load(&self, name: &str) -> Result<Certified, HarnessError> {
+    fn load(&self, name: &str) -> Result<Certified> {
         let [certificate, key] = files_of(name);
         Ok(Certified { certificate: self.read(&certificate)?, key: self.read(&key)? })
     }
 
     /// One file after the other, as operators do it: for a moment the two don't belong together.
-    fn save(&self, name: &str, certified: &Certified) -> Result<(), HarnessError> {
+    fn save(&self, name: &str, certified: &Certified) -> Result<()> {
         let [certificate, key] = files_of(name);
         self.write(&certificate, &certified.certificate)?;
         self.write(&key, &certified.key)
     }
 
-    fn read(&self, file: &str) -> Result<String, HarnessError> {
+    fn read(&self, file: &str) -> Result<String> {
         let path = self.folder.join(file);
-        fs::read_to_string(&path).map_err(HarnessError::io(format!("reading {}", path.display())))
+        fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))
     }
 
     /// Nobody ever sees a part of a file.
-    fn write(&self, file: &str, text: &str) -> Result<(), HarnessError> {
+    fn write(&self, file: &str, text: &str) -> Result<()> {
         let (path, fresh) = (self.folder.join(file), self.folder.join(format!("{file}.new")));
         let written = fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path));
-        written.map_err(HarnessError::io(format!("writing {}", path.display())))
+        written.with_context(|| format!("writing {}", path.display()))
     }
 }
 

@@ -10,7 +10,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::error::HarnessError;
+use anyhow::{Context as _, Result};
+
 use super::layout;
 
 /// The folders whose files are struck.
@@ -169,11 +170,11 @@ pub struct ControlFile {
 impl ControlFile {
     /// A new one, which lets everything pass. Random choices of the library begin at
     /// `seed`.
-    pub fn create(path: &Path, seed: u64) -> Result<Self, HarnessError> {
-        let what = || HarnessError::io(format!("the control file {}", path.display()));
+    pub fn create(path: &Path, seed: u64) -> Result<Self> {
+        let what = || format!("the control file {}", path.display());
         let file = File::options().create(true).truncate(true).read(true).write(true).open(path);
-        let file = file.map_err(what())?;
-        file.set_len((layout::WORDS * size_of::<u64>()) as u64).map_err(what())?;
+        let file = file.with_context(what)?;
+        file.set_len((layout::WORDS * size_of::<u64>()) as u64).with_context(what)?;
         let control = Self { file };
         control.set(layout::SEED, seed)?;
         control.set(layout::MAGIC, layout::MAGIC_VALUE)?;
@@ -181,17 +182,17 @@ impl ControlFile {
     }
 
     /// Has the process call others from this address.
-    pub fn set_address(&self, address: Ipv4Addr) -> Result<(), HarnessError> {
+    pub fn set_address(&self, address: Ipv4Addr) -> Result<()> {
         self.set(layout::ADDRESS, u32::from(address).into())
     }
 
     /// Sets the wall clock ahead of the system's, or behind it.
-    pub fn set_clock(&self, seconds: i64) -> Result<(), HarnessError> {
+    pub fn set_clock(&self, seconds: i64) -> Result<()> {
         self.set(layout::CLOCK_OFFSET, seconds.cast_unsigned())
     }
 
     /// Makes the disk do this and nothing else wrong.
-    pub fn set_disk(&self, faults: &DiskFaults) -> Result<(), HarnessError> {
+    pub fn set_disk(&self, faults: &DiskFaults) -> Result<()> {
         let (archive_error, archive_delay) = faults.archive.map_or((0, 0), ArchiveTrouble::words);
         // Nothing is struck while the words do not belong together.
         self.set(layout::FOLDERS, 0)?;
@@ -215,7 +216,7 @@ impl ControlFile {
     }
 
     /// The counts of what the library has done in all processes of the node so far.
-    pub fn counts(&self) -> Result<Counts, HarnessError> {
+    pub fn counts(&self) -> Result<Counts> {
         Ok(Counts {
             failed_writes: self.get(layout::FAILED_WRITES)?,
             failed_syncs: self.get(layout::FAILED_SYNCS)?,
@@ -225,15 +226,15 @@ impl ControlFile {
         })
     }
 
-    fn set(&self, place: usize, value: u64) -> Result<(), HarnessError> {
+    fn set(&self, place: usize, value: u64) -> Result<()> {
         let written = self.file.write_all_at(&value.to_ne_bytes(), (place * size_of::<u64>()) as u64);
-        written.map_err(HarnessError::io("writing a control file"))
+        written.context("writing a control file")
     }
 
-    fn get(&self, place: usize) -> Result<u64, HarnessError> {
+    fn get(&self, place: usize) -> Result<u64> {
         let mut word = [0; size_of::<u64>()];
         let read = self.file.read_exact_at(&mut word, (place * size_of::<u64>()) as u64);
-        read.map_err(HarnessError::io("reading a control file"))?;
+        read.context("reading a control file")?;
         Ok(u64::from_ne_bytes(word))
     }
 }

@@ -7,11 +7,13 @@
 //! root, loop devices and the tools of ext4; [`image_disks_work`] tells.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use super::error::HarnessError;
+use anyhow::{Context as _, Result, bail, ensure};
+
 use super::system::{self, Journal};
 
 /// How the file systems are mounted: the journal is written late, so that much is lost
@@ -42,13 +44,13 @@ pub struct Disk {
 impl Disk {
     /// A new empty one in `parent`; with `image_bytes`, a file system of its own of that
     /// size.
-    pub fn create(parent: &Path, image_bytes: Option<u64>) -> Result<Self, HarnessError> {
+    pub fn create(parent: &Path, image_bytes: Option<u64>) -> Result<Self> {
         let folder = parent.join("disk");
-        fs::create_dir_all(&folder).map_err(HarnessError::io(format!("creating {}", folder.display())))?;
+        fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
         let Some(bytes) = image_bytes else { return Ok(Self { folder, image: None, is_mounted: false }) };
         let image = parent.join("disk.ext4");
-        let what = format!("creating {}", image.display());
-        File::create(&image).and_then(|file| file.set_len(bytes)).map_err(HarnessError::io(what))?;
+        let created = File::create(&image).and_then(|file| file.set_len(bytes));
+        created.with_context(|| format!("creating {}", image.display()))?;
         run("mkfs.ext4", &[&MAKE_OPTIONS[..], &[&text(&image)]].concat())?;
         let mut disk = Self { folder, image: Some(image), is_mounted: false };
         disk.mount()?;
@@ -62,14 +64,14 @@ impl Disk {
 
     /// Its power is lost: what is not on it now never gets there. The process that uses
     /// it must be killed next, and then [`Self::power_on`] follows.
-    pub fn power_off(&self, journal: Journal) -> Result<(), HarnessError> {
-        let what = || HarnessError::io(format!("shutting down {}", self.folder.display()));
-        let folder = File::open(&self.folder).map_err(what())?;
-        system::blocking(|| system::shut_down_file_system(&folder, journal)).map_err(what())
+    pub fn power_off(&self, journal: Journal) -> Result<()> {
+        let what = || format!("shutting down {}", self.folder.display());
+        let folder = File::open(&self.folder).with_context(what)?;
+        system::blocking(|| system::shut_down_file_system(&folder, journal)).with_context(what)
     }
 
     /// Brings it back after a loss of power.
-    pub fn power_on(&mut self) -> Result<(), HarnessError> {
+    pub fn power_on(&mut self) -> Result<()> {
         self.unmount()?;
         if let Some(image) = &self.image {
             // 1 says that it repaired something, which replaying the journal is.
@@ -79,7 +81,7 @@ impl Disk {
     }
 
     /// Fills it up but for about so many bytes.
-    pub fn fill(&self, left: u64) -> Result<(), HarnessError> {
+    pub fn fill(&self, left: u64) -> Result<()> {
         let filler = text(&self.folder.join(FILLER));
         let mut tries = 0;
         loop {
@@ -99,53 +101,39 @@ impl Disk {
         }
     }
 
-    fn available(&self) -> Result<u64, HarnessError> {
+    fn available(&self) -> Result<u64> {
         let output = run("df", &["--output=avail", "-B1", &text(&self.folder)])?;
         let available = output.lines().last().and_then(|line| line.trim().parse().ok());
-        available.ok_or_else(|| HarnessError::Refused(format!("df answered {output:?}")))
+        available.with_context(|| format!("df answered {output:?}"))
     }
 
     /// Makes room again.
-    pub fn free(&self) -> Result<(), HarnessError> {
-        match fs::remove_file(self.folder.join(FILLER)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(HarnessError::io("removing the file that fills the disk")(error))
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
+    pub fn free(&self) -> Result<()> {
+        unless_absent(fs::remove_file(self.folder.join(FILLER)))
+            .context("removing the file that fills the disk")
     }
 
     /// Loses the data folder, and is good for another one. No process may use it.
-    pub fn lose_data(&self) -> Result<(), HarnessError> {
-        match fs::remove_dir_all(self.data()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(HarnessError::io(format!("removing {}", self.data().display()))(error))
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
+    pub fn lose_data(&self) -> Result<()> {
+        remove_folder(&self.data())
     }
 
     /// Empties it for good.
-    pub fn discard(&mut self) -> Result<(), HarnessError> {
+    pub fn discard(&mut self) -> Result<()> {
         self.unmount()?;
-        let removed = fs::remove_dir_all(&self.folder);
-        removed.map_err(HarnessError::io(format!("removing {}", self.folder.display())))?;
-        match self.image.take() {
-            Some(image) => {
-                fs::remove_file(&image).map_err(HarnessError::io(format!("removing {}", image.display())))
-            }
-            None => Ok(()),
-        }
+        remove_folder(&self.folder)?;
+        let Some(image) = self.image.take() else { return Ok(()) };
+        fs::remove_file(&image).with_context(|| format!("removing {}", image.display()))
     }
 
-    fn mount(&mut self) -> Result<(), HarnessError> {
+    fn mount(&mut self) -> Result<()> {
         let Some(image) = &self.image else { return Ok(()) };
         run("mount", &["-t", "ext4", "-o", MOUNT_OPTIONS, &text(image), &text(&self.folder)])?;
         self.is_mounted = true;
         Ok(())
     }
 
-    fn unmount(&mut self) -> Result<(), HarnessError> {
+    fn unmount(&mut self) -> Result<()> {
         if self.is_mounted {
             unmount(&self.folder)?;
             self.is_mounted = false;
@@ -163,27 +151,23 @@ impl Drop for Disk {
 
 /// Tries whether file systems in image files work here, in a folder that is there; the
 /// error says why not.
-pub fn image_disks_work(folder: &Path) -> Result<(), HarnessError> {
-    if !system::is_root() {
-        return Err(HarnessError::Refused("mounting needs root".to_owned()));
-    }
+pub fn image_disks_work(folder: &Path) -> Result<()> {
+    ensure!(system::is_root(), "mounting needs root");
     let trial = folder.join("trial");
     let mut disk = Disk::create(&trial, Some(16 << 20))?;
     let written = disk.folder.join("written");
-    fs::write(&written, b"not synced").map_err(HarnessError::io("writing to a new disk"))?;
+    fs::write(&written, b"not synced").context("writing to a new disk")?;
     disk.power_off(Journal::Lost)?;
     disk.power_on()?;
-    if written.exists() {
-        return Err(HarnessError::Refused("the kernel does not lose what is not synced".to_owned()));
-    }
+    ensure!(!written.exists(), "the kernel does not lose what is not synced");
     disk.discard()?;
-    fs::remove_dir_all(&trial).map_err(HarnessError::io("removing the trial of a disk"))
+    fs::remove_dir_all(&trial).context("removing the trial of a disk")
 }
 
 /// Unmounts all that an earlier run, which was killed, has left mounted below a folder.
-pub fn unmount_leftovers(folder: &Path) -> Result<(), HarnessError> {
+pub fn unmount_leftovers(folder: &Path) -> Result<()> {
     let Ok(folder) = folder.canonicalize() else { return Ok(()) };
-    let mounts = fs::read_to_string("/proc/self/mounts").map_err(HarnessError::io("reading the mounts"))?;
+    let mounts = fs::read_to_string("/proc/self/mounts").context("reading the mounts")?;
     let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
     for place in places.map(Path::new).filter(|place| place.starts_with(&folder)) {
         unmount(place)?;
@@ -191,7 +175,7 @@ pub fn unmount_leftovers(folder: &Path) -> Result<(), HarnessError> {
     Ok(())
 }
 
-fn unmount(place: &Path) -> Result<(), HarnessError> {
+fn unmount(place: &Path) -> Result<()> {
     let mut tries = 0;
     loop {
         match run("umount", &[&text(place)]) {
@@ -204,22 +188,31 @@ fn unmount(place: &Path) -> Result<(), HarnessError> {
     }
 }
 
+/// Removes a folder with all that is in it, if it is there.
+pub(crate) fn remove_folder(folder: &Path) -> Result<()> {
+    unless_absent(fs::remove_dir_all(folder)).with_context(|| format!("removing {}", folder.display()))
+}
+
+fn unless_absent(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
 /// Runs a program to its end and gives what it printed.
-fn run(program: &str, args: &[&str]) -> Result<String, HarnessError> {
+fn run(program: &str, args: &[&str]) -> Result<String> {
     run_with(program, args, 0)
 }
 
 /// The same, where exit codes up to `worst` are a success.
-fn run_with(program: &str, args: &[&str], worst: i32) -> Result<String, HarnessError> {
+fn run_with(program: &str, args: &[&str], worst: i32) -> Result<String> {
     let output = system::blocking(|| Command::new(program).args(args).output());
-    let output = output.map_err(HarnessError::io(format!("running {program}")))?;
+    let output = output.with_context(|| format!("running {program}"))?;
     if output.status.code().is_some_and(|code| code <= worst) {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let error = String::from_utf8_lossy(&output.stderr);
-    Err(HarnessError::Refused(format!("{program} {}: {}: {error}", args.join(" "), output.status)))
+    bail!("{program} {}: {}: {error}", args.join(" "), output.status)
 }

@@ -1,9 +1,9 @@
 //! The ports of a node, and the proxies through which it is called.
 
+use anyhow::Result;
 use kvorum_rig::links::Links;
 use kvorum_rig::proxy::{Callers, Proxy};
 
-use super::error::HarnessError;
 use super::ports::Ports;
 use crate::history::NodeId;
 
@@ -18,7 +18,7 @@ pub(super) struct Doors {
 }
 
 impl Doors {
-    pub(super) fn new(id: NodeId, ports: &mut Ports, links: &Links) -> Result<Self, HarnessError> {
+    pub(super) fn new(id: NodeId, ports: &mut Ports, links: &Links) -> Result<Self> {
         let (inner_http, inner_grpc) = (ports.address()?, ports.address()?);
         let mut proxy = |callers, inner: &str| {
             ports.address().map(|address| Proxy::new(links, callers, id, address, inner.to_owned()))

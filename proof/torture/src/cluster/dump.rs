@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Error, Result, bail, ensure};
 use kvorum_rig::http::Pool;
 use serde::Deserialize;
 
-use super::error::HarnessError;
 use super::{Cluster, TICK};
 use crate::history::{NodeId, NodeState, Record};
 
@@ -36,13 +36,13 @@ struct Item {
 impl Cluster {
     /// Waits until all nodes have applied the same log and reads what each of them then
     /// holds. Clients must have stopped; leases that still end make it begin again.
-    pub async fn final_states(&mut self, limit: Duration) -> Result<Vec<NodeState>, HarnessError> {
+    pub async fn final_states(&mut self, limit: Duration) -> Result<Vec<NodeState>> {
         let end = Instant::now() + limit;
         loop {
             self.settle(end.saturating_duration_since(Instant::now())).await?;
             let mut states = Vec::new();
             for id in self.ids() {
-                states.push(self.state_of(id).await.map_err(HarnessError::Refused)?);
+                states.push(self.state_of(id).await?);
             }
             let mut indexes = states.iter().map(|state| state.as_ref().map(|state| state.applied_index));
             let first = indexes.next().flatten();
@@ -50,20 +50,19 @@ impl Cluster {
                 return Ok(states.into_iter().flatten().collect());
             }
             if Instant::now() >= end {
-                let goal = "all nodes stand still at one log index".to_owned();
-                let seen = format!("{:?}", self.statuses().await);
-                return Err(HarnessError::TooLate { waited: limit, goal, seen });
+                let seen = self.statuses().await;
+                bail!("not within {limit:?}: all nodes stand still at one log index; {seen:?}");
             }
             tokio::time::sleep(TICK).await;
         }
     }
 
     /// A node's state; `None` if it changed while it was read, or did not answer in time.
-    async fn state_of(&self, id: NodeId) -> Result<Option<NodeState>, String> {
+    async fn state_of(&self, id: NodeId) -> Result<Option<NodeState>> {
         let Ok(before) = self.status(id).await else { return Ok(None) };
-        let node = self.node(id).ok_or("there is no such node")?;
+        let node = self.node(id).context("there is no such node")?;
         let read = read_records(&self.http, node.direct(), "", before.revision).await;
-        let Some(records) = read.map_err(|error| format!("node {id}: {error}"))? else { return Ok(None) };
+        let Some(records) = read.with_context(|| format!("node {id}"))? else { return Ok(None) };
         let Ok(after) = self.status(id).await else { return Ok(None) };
         if (before.revision, before.applied_index) != (after.revision, after.applied_index) {
             return Ok(None);
@@ -85,19 +84,19 @@ pub(crate) async fn read_records(
     address: &str,
     more: &str,
     revision: i64,
-) -> Result<Option<BTreeMap<String, Record>>, String> {
+) -> Result<Option<BTreeMap<String, Record>>> {
     let mut records = BTreeMap::new();
     let mut more = more.to_owned();
     loop {
         let path = format!("/v1/kv?consistency=local&limit=5000{more}");
         let Ok(answer) = http.get(address, &path, PAGE_LIMIT).await else { return Ok(None) };
-        let page: Page = answer.parse()?;
+        let page: Page = answer.parse().map_err(Error::msg)?;
         if page.revision != revision {
             return Ok(None);
         }
         for item in page.items {
             let (Some(key), Some(value)) = (item.key, item.value) else {
-                return Err("a key or a value is not text".to_owned());
+                bail!("a key or a value is not text");
             };
             let record = Record {
                 value,
@@ -106,9 +105,7 @@ pub(crate) async fn read_records(
                 version: item.version,
                 lease: item.lease,
             };
-            if records.insert(key.clone(), record).is_some() {
-                return Err(format!("{key} is listed twice"));
-            }
+            ensure!(records.insert(key.clone(), record).is_none(), "{key} is listed twice");
         }
         match page.cursor {
             Some(next) if page.more => more = format!("&cursor={next}"),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvorum_rig::http::Pool;
@@ -12,7 +13,6 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::certificates::Certificates;
-use super::error::HarnessError;
 use super::node::{self, Node};
 use super::ports::Ports;
 use super::settings::Settings;
@@ -25,17 +25,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Starts nodes 1 to n and makes them a cluster of that many voters.
-    pub async fn form(settings: Settings) -> Result<Self, HarnessError> {
+    pub async fn form(settings: Settings) -> Result<Self> {
         let folder = &settings.folder;
-        fs::create_dir_all(folder).map_err(HarnessError::io(format!("creating {}", folder.display())))?;
+        fs::create_dir_all(folder).with_context(|| format!("creating {}", folder.display()))?;
         node::kill_leftovers(folder)?;
         disk::unmount_leftovers(folder)?;
-        if folder.join("node-1").exists() {
-            let folder = folder.display();
-            return Err(HarnessError::Refused(format!(
-                "{folder} holds an earlier run; remove it or choose another"
-            )));
-        }
+        let is_used = folder.join("node-1").exists();
+        ensure!(!is_used, "{} holds an earlier run; remove it or choose another", folder.display());
         let certificates = settings.has_tls.then(|| Certificates::create(folder.join("certificates")));
         let certificates = certificates.transpose()?;
         let dialer = certificates.as_ref().map(Certificates::dialer).unwrap_or_default();
@@ -68,13 +64,13 @@ impl Cluster {
         cluster.publish();
         match cluster.problems.first() {
             None => Ok(cluster),
-            Some(problem) => Err(HarnessError::Refused(format!("node {}: {}", problem.node, problem.what))),
+            Some(problem) => bail!("node {}: {}", problem.node, problem.what),
         }
     }
 
     /// Adds a node with an id that was never used and an empty disk; it is started at the
     /// next look and belongs to no cluster yet.
-    pub(crate) fn add_node(&mut self) -> Result<NodeId, HarnessError> {
+    pub(crate) fn add_node(&mut self) -> Result<NodeId> {
         let id = self.next_id;
         self.next_id += 1;
         let mut node = Node::new(id, &self.settings, &mut self.ports, &self.links)?;
@@ -85,7 +81,7 @@ impl Cluster {
         Ok(id)
     }
 
-    async fn wait_until_alive(&mut self) -> Result<(), HarnessError> {
+    async fn wait_until_alive(&mut self) -> Result<()> {
         self.wait_for("all nodes answer", LIMIT, |_, statuses| {
             let silent = statuses.iter().find_map(|(id, status)| Some((id, status.as_ref().err()?)));
             silent.map_or(Ok(()), |(id, error)| Err(format!("node {id}: {error}")))
@@ -93,7 +89,7 @@ impl Cluster {
         .await
     }
 
-    async fn join(&self) -> Result<(), HarnessError> {
+    async fn join(&self) -> Result<()> {
         let mut nodes = self.nodes.values();
         let Some(first) = nodes.next() else { return Ok(()) };
         self.demand(first, "/init", "[]".to_owned()).await?;
@@ -112,7 +108,7 @@ impl Cluster {
     }
 
     /// Adds the users of a run, and lets nodes ask who calls.
-    async fn introduce_users(&self) -> Result<(), HarnessError> {
+    async fn introduce_users(&self) -> Result<()> {
         let Some(node) = self.nodes.values().next() else { return Ok(()) };
         let (root, worker) = (User::Root.name(), User::Worker.name());
         let mut calls = Vec::new();
@@ -135,7 +131,7 @@ impl Cluster {
     }
 
     /// Makes a call until it is carried out: on a busy machine there may be no leader for a moment.
-    async fn insist(&self, node: &Node, path: &str, body: &str) -> Result<(), HarnessError> {
+    async fn insist(&self, node: &Node, path: &str, body: &str) -> Result<()> {
         let end = Instant::now() + LIMIT;
         loop {
             let seen = match self.http.post(node.direct(), path, body.to_owned(), LIMIT).await {
@@ -147,16 +143,16 @@ impl Cluster {
                 Err(error) => error,
             };
             if Instant::now() >= end {
-                return Err(HarnessError::Refused(format!("{path} was refused: {seen}")));
+                bail!("{path} was refused: {seen}");
             }
             tokio::time::sleep(TICK).await;
         }
     }
 
-    async fn demand(&self, node: &Node, path: &str, body: String) -> Result<(), HarnessError> {
+    async fn demand(&self, node: &Node, path: &str, body: String) -> Result<()> {
         let answer = self.http.post(node.direct(), path, body, LIMIT).await;
         let accepted = answer.and_then(|answer| answer.ok());
-        accepted.map_err(|error| HarnessError::Refused(format!("{path} was refused: {error}")))
+        accepted.map_err(|error| anyhow!("{path} was refused: {error}"))
     }
 }
 

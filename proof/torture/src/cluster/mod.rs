@@ -8,7 +8,6 @@ mod control;
 mod disk;
 mod doors;
 mod dump;
-mod error;
 mod form;
 #[path = "../../../preload/src/layout.rs"]
 mod layout;
@@ -25,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::http::Pool;
@@ -33,9 +33,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub use self::control::{ArchiveTrouble, ControlFile, Counts, DiskFaults, Folders};
+pub(crate) use self::disk::remove_folder;
 pub use self::disk::{Disk, image_disks_work, unmount_leftovers};
 pub(crate) use self::dump::read_records;
-pub use self::error::HarnessError;
 pub(crate) use self::node::kill_leftovers;
 pub use self::node::{Node, WhenFull};
 pub use self::ports::Ports;
@@ -109,19 +109,19 @@ impl Cluster {
 
     /// Gives a node and the clients new certificates, where there are any. The former ones are still
     /// good.
-    pub(crate) fn replace_certificates(&mut self, id: NodeId) -> Result<(), HarnessError> {
+    pub(crate) fn replace_certificates(&mut self, id: NodeId) -> Result<()> {
         let Some(certificates) = &mut self.certificates else { return Ok(()) };
         certificates.replace(id)?;
         certificates.replace(CLIENTS)
     }
 
     /// Revokes the certificates that were replaced.
-    pub(crate) fn revoke_former_certificates(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn revoke_former_certificates(&mut self) -> Result<()> {
         self.certificates.as_mut().map_or(Ok(()), Certificates::revoke_former)
     }
 
     /// An address at which nothing listens, and no node of the cluster ever will.
-    pub(crate) fn spare_address(&mut self) -> Result<String, HarnessError> {
+    pub(crate) fn spare_address(&mut self) -> Result<String> {
         self.ports.address()
     }
 
@@ -172,7 +172,7 @@ impl Cluster {
 
     /// Looks after the cluster: notices what has ended, starts what is to run, carries on
     /// with changes of the members. To be called often.
-    pub async fn tick(&mut self) -> Result<(), HarnessError> {
+    pub async fn tick(&mut self) -> Result<()> {
         let mut news = Vec::new();
         for (id, node) in &mut self.nodes {
             match node.reap()? {
@@ -196,7 +196,7 @@ impl Cluster {
     }
 
     /// Looks after the cluster for a while.
-    pub async fn tend(&mut self, time: Duration) -> Result<(), HarnessError> {
+    pub async fn tend(&mut self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
             self.tick().await?;
@@ -232,19 +232,17 @@ impl Cluster {
         goal: &str,
         limit: Duration,
         mut holds: impl FnMut(&Self, &BTreeMap<NodeId, Result<Status, String>>) -> Result<(), String>,
-    ) -> Result<(), HarnessError> {
+    ) -> Result<()> {
         let end = Instant::now() + limit;
         loop {
             self.tick().await?;
             if let Some(id) = self.nodes.values().find(|node| node.is_given_up()).map(|node| node.id) {
-                return Err(HarnessError::Refused(format!("node {id} does not start any more")));
+                bail!("node {id} does not start any more");
             }
             let statuses = self.statuses().await;
             match holds(self, &statuses) {
                 Ok(()) => return Ok(()),
-                Err(seen) if Instant::now() >= end => {
-                    return Err(HarnessError::TooLate { waited: limit, goal: goal.to_owned(), seen });
-                }
+                Err(seen) if Instant::now() >= end => bail!("not within {limit:?}: {goal}; {seen}"),
                 Err(_) => tokio::time::sleep(TICK).await,
             }
         }
@@ -252,20 +250,20 @@ impl Cluster {
 
     /// Makes everything whole that faults have left broken: links, disks, clocks, and all
     /// nodes run.
-    pub fn heal(&mut self) -> Result<(), HarnessError> {
+    pub fn heal(&mut self) -> Result<()> {
         self.links.heal();
         self.nodes.values_mut().try_for_each(Node::heal)
     }
 
     /// Makes everything whole and waits as [`Self::settle`] does.
-    pub async fn recover(&mut self, limit: Duration) -> Result<(), HarnessError> {
+    pub async fn recover(&mut self, limit: Duration) -> Result<()> {
         self.heal()?;
         self.settle(limit).await
     }
 
     /// Waits until no member is being replaced and all have applied the log as far as it
     /// went when their leader was first seen.
-    pub async fn settle(&mut self, limit: Duration) -> Result<(), HarnessError> {
+    pub async fn settle(&mut self, limit: Duration) -> Result<()> {
         let mut end = status::Goal::default();
         let settled = |cluster: &Self, statuses: &BTreeMap<_, _>| {
             if let Some(change) = cluster.replacements.first() {
@@ -319,7 +317,7 @@ impl Cluster {
 
     /// Tells all nodes to stop and waits until they have; a node that does not stop
     /// cleanly is a problem.
-    pub async fn stop(&mut self) -> Result<(), HarnessError> {
+    pub async fn stop(&mut self) -> Result<()> {
         self.nodes.values_mut().try_for_each(Node::terminate)?;
         while self.nodes.values().any(Node::is_running) {
             self.tick().await?;

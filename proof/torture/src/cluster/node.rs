@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use kvorum_rig::links::Links;
 use kvorum_rig::proxy::address_of;
 
@@ -24,7 +25,6 @@ use super::Endpoint;
 use super::control::{ControlFile, DiskFaults, Folders};
 use super::disk::Disk;
 use super::doors::Doors;
-use super::error::HarnessError;
 use super::layout;
 use super::ports::Ports;
 use super::settings::Settings;
@@ -81,16 +81,11 @@ pub struct Node {
 
 impl Node {
     /// A node with an empty disk, which does not run yet.
-    pub(crate) fn new(
-        id: NodeId,
-        settings: &Settings,
-        ports: &mut Ports,
-        links: &Links,
-    ) -> Result<Self, HarnessError> {
+    pub(crate) fn new(id: NodeId, settings: &Settings, ports: &mut Ports, links: &Links) -> Result<Self> {
         let folder = settings.folder.join(format!("node-{id}"));
-        fs::create_dir_all(&folder).map_err(HarnessError::io(format!("creating {}", folder.display())))?;
-        let what = || HarnessError::io(format!("finding {}", folder.display()));
-        let folder = folder.canonicalize().map_err(what())?;
+        fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
+        let what = || format!("finding {}", folder.display());
+        let folder = folder.canonicalize().with_context(what)?;
         let disk = Disk::create(&folder, settings.image_bytes)?;
         let control = ControlFile::create(&folder.join("control"), settings.seed.wrapping_add(id))?;
         control.set_address(address_of(id))?;
@@ -213,13 +208,13 @@ impl Node {
     }
 
     /// Starts its process, without waiting until it answers.
-    pub(crate) fn start(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn start(&mut self) -> Result<()> {
         self.open_disk()?;
         self.starts += 1;
         self.note(&format!("start {}", self.starts))?;
         let path = self.log_path();
         let log = File::options().create(true).append(true).open(&path);
-        let log = log.map_err(HarnessError::io(format!("opening {}", path.display())))?;
+        let log = log.with_context(|| format!("opening {}", path.display()))?;
         let mut command = self.program();
         command.arg("serve");
         for (name, value) in self.flags() {
@@ -242,10 +237,10 @@ impl Node {
         // A group of its own: an interrupt from the terminal is for the harness.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = command.spawn();
-        let child = child.map_err(HarnessError::io(format!("starting {}", self.binary.display())))?;
+        let child = child.with_context(|| format!("starting {}", self.binary.display()))?;
         let pid = child.id().to_string();
         self.process = Some(child);
-        fs::write(self.pid_path(), pid).map_err(HarnessError::io("noting a process's id"))?;
+        fs::write(self.pid_path(), pid).context("noting a process's id")?;
         self.met_disk_faults = !self.disk_faults.is_empty() && self.met_disk_faults;
         self.started = Instant::now();
         self.still = 0;
@@ -281,13 +276,13 @@ impl Node {
     }
 
     /// Holds it down from now on: `kill -9`.
-    pub(crate) fn kill(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn kill(&mut self) -> Result<()> {
         self.down += 1;
         self.end()
     }
 
     /// Holds it down from now on: its disk loses power, and nothing of it goes on.
-    pub(crate) fn lose_power(&mut self, journal: Journal) -> Result<(), HarnessError> {
+    pub(crate) fn lose_power(&mut self, journal: Journal) -> Result<()> {
         if self.is_wiped || self.is_power_off {
             return self.kill();
         }
@@ -298,7 +293,7 @@ impl Node {
     }
 
     /// Holds it down from now on: it is told to stop.
-    pub(crate) fn terminate(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn terminate(&mut self) -> Result<()> {
         self.down += 1;
         self.tell(Signal::Terminate)?;
         if self.process.is_some() && self.stopping.is_none() {
@@ -313,7 +308,7 @@ impl Node {
     }
 
     /// Holds it still from now on.
-    pub(crate) fn pause(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn pause(&mut self) -> Result<()> {
         if self.process.is_some() {
             self.still += 1;
             self.tell(Signal::Stop)?;
@@ -322,7 +317,7 @@ impl Node {
     }
 
     /// Lets it go on after [`Self::pause`].
-    pub(crate) fn resume(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn resume(&mut self) -> Result<()> {
         self.still = self.still.saturating_sub(1);
         if self.still == 0 {
             self.tell(Signal::Continue)?;
@@ -337,7 +332,7 @@ impl Node {
     }
 
     /// Makes the disk usable while the node is down, for those who look into its files.
-    pub(crate) fn open_disk(&mut self) -> Result<&Disk, HarnessError> {
+    pub(crate) fn open_disk(&mut self) -> Result<&Disk> {
         if self.is_power_off {
             self.disk.power_on()?;
             self.is_power_off = false;
@@ -350,7 +345,7 @@ impl Node {
     }
 
     /// Kills it and loses its data folder: it comes back under its id and knows nothing.
-    pub(crate) fn lose_data(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn lose_data(&mut self) -> Result<()> {
         if self.is_wiped {
             return Ok(());
         }
@@ -360,18 +355,18 @@ impl Node {
     }
 
     /// Ends it for good and empties its disk.
-    pub(crate) fn wipe(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn wipe(&mut self) -> Result<()> {
         self.end()?;
         if std::mem::replace(&mut self.is_wiped, true) { Ok(()) } else { self.disk.discard() }
     }
 
     /// Looks whether its process has ended, and how.
-    pub(crate) fn reap(&mut self) -> Result<Option<End>, HarnessError> {
+    pub(crate) fn reap(&mut self) -> Result<Option<End>> {
         if let Some(end) = self.unseen.take() {
             return Ok(Some(end));
         }
         let Some(child) = &mut self.process else { return Ok(None) };
-        let status = child.try_wait().map_err(HarnessError::io("waiting for a node"))?;
+        let status = child.try_wait().context("waiting for a node")?;
         let Some(status) = status else { return self.stop_late() };
         self.process = None;
         self.doors.set_open(false);
@@ -388,7 +383,7 @@ impl Node {
         Ok(Some(end))
     }
 
-    fn stop_late(&mut self) -> Result<Option<End>, HarnessError> {
+    fn stop_late(&mut self) -> Result<Option<End>> {
         let Some(since) = self.stopping else { return Ok(None) };
         if self.still > 0 {
             // It can't stop while it is held still.
@@ -408,31 +403,31 @@ impl Node {
     }
 
     /// Writes a line of the harness's own into its log.
-    pub(crate) fn note(&self, line: &str) -> Result<(), HarnessError> {
+    pub(crate) fn note(&self, line: &str) -> Result<()> {
         let path = self.log_path();
         let file = File::options().create(true).append(true).open(&path);
         let written = file.and_then(|mut file| writeln!(file, "--- harness: {line}"));
-        written.map_err(HarnessError::io(format!("writing to {}", path.display())))
+        written.with_context(|| format!("writing to {}", path.display()))
     }
 
-    fn tell(&self, what: Signal) -> Result<(), HarnessError> {
+    fn tell(&self, what: Signal) -> Result<()> {
         let Some(child) = &self.process else { return Ok(()) };
-        system::signal(child.id(), what).map_err(HarnessError::io(format!("telling node {}", self.id)))
+        system::signal(child.id(), what).with_context(|| format!("telling node {}", self.id))
     }
 
-    fn end(&mut self) -> Result<(), HarnessError> {
+    fn end(&mut self) -> Result<()> {
         self.doors.set_open(false);
         self.still = 0;
         let was_stopping = self.stopping.take().is_some();
         let Some(mut child) = self.process.take() else { return Ok(()) };
-        let ended_before = child.try_wait().map_err(HarnessError::io("waiting for a node"))?;
+        let ended_before = child.try_wait().context("waiting for a node")?;
         if let Some(status) = ended_before {
             // It was not this that ended it.
             self.unseen = Some(self.judge(status, was_stopping));
             return Ok(());
         }
         let ended = system::blocking(|| child.kill().and_then(|()| child.wait()));
-        ended.map(drop).map_err(HarnessError::io(format!("killing node {}", self.id)))?;
+        ended.map(drop).with_context(|| format!("killing node {}", self.id))?;
         self.note("killed")
     }
 }
@@ -463,7 +458,7 @@ pub(crate) fn read_log(path: &Path) -> String {
 }
 
 /// Kills what an earlier run, which was killed, has left running below a folder.
-pub(crate) fn kill_leftovers(folder: &Path) -> Result<(), HarnessError> {
+pub(crate) fn kill_leftovers(folder: &Path) -> Result<()> {
     let Ok(entries) = fs::read_dir(folder) else { return Ok(()) };
     for entry in entries.flatten() {
         let Ok(pid) = fs::read_to_string(entry.path().join("pid")) else { continue };
@@ -471,7 +466,7 @@ pub(crate) fn kill_leftovers(folder: &Path) -> Result<(), HarnessError> {
         let data = entry.path().canonicalize().unwrap_or_default().join("disk");
         if String::from_utf8_lossy(&command).contains(&*data.to_string_lossy()) {
             let killed = Command::new("kill").args(["-9", &pid]).status();
-            killed.map_err(HarnessError::io(format!("killing the leftover process {pid}")))?;
+            killed.with_context(|| format!("killing the leftover process {pid}"))?;
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::ops::Range;
 
-use super::error::HarnessError;
+use anyhow::{Context as _, Result, bail};
 
 /// Hands out addresses, each of them once.
 #[derive(Debug, Clone)]
@@ -25,24 +25,22 @@ impl Ports {
     /// Refuses a range that overlaps the one that the system gives to outgoing
     /// connections: one of them could take the port of a node that is down, and who calls
     /// that node could even reach itself.
-    pub fn check(&self) -> Result<(), HarnessError> {
+    pub fn check(&self) -> Result<()> {
         let path = "/proc/sys/net/ipv4/ip_local_port_range";
-        let text = fs::read_to_string(path).map_err(HarnessError::io(format!("reading {path}")))?;
+        let text = fs::read_to_string(path).with_context(|| format!("reading {path}"))?;
         let mut ends = text.split_whitespace().map(str::parse::<u16>);
         let (Some(Ok(first)), Some(Ok(last))) = (ends.next(), ends.next()) else {
-            return Err(HarnessError::Refused(format!("{path} is {text:?}")));
+            bail!("{path} is {text:?}");
         };
         if self.range.start <= last && first < self.range.end {
             let Range { start, end } = self.range;
-            return Err(HarnessError::Refused(format!(
-                "ports {start} to {end} overlap those for outgoing connections, {first} to {last}"
-            )));
+            bail!("ports {start} to {end} overlap those for outgoing connections, {first} to {last}");
         }
         Ok(())
     }
 
     /// An address that nothing listens on at this moment.
-    pub fn address(&mut self) -> Result<String, HarnessError> {
+    pub fn address(&mut self) -> Result<String> {
         let count = u32::from(self.range.end.saturating_sub(self.range.start));
         while self.left > 0 {
             let port = u32::from(self.range.start) + self.next;
@@ -53,6 +51,6 @@ impl Ports {
                 return Ok(address);
             }
         }
-        Err(HarnessError::Refused(format!("no port of {:?} is left", self.range)))
+        bail!("no port of {:?} is left", self.range)
     }
 }

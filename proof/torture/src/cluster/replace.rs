@@ -6,12 +6,12 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use kvorum_rig::http::Pool;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::Cluster;
-use super::error::HarnessError;
 use super::status::Members;
 use crate::history::NodeId;
 
@@ -63,12 +63,7 @@ impl fmt::Display for Replacement {
 
 impl Cluster {
     /// Begins to replace a member by a new node; gives the new one's id.
-    pub(crate) fn replace(
-        &mut self,
-        old: NodeId,
-        way: Way,
-        linger: Duration,
-    ) -> Result<NodeId, HarnessError> {
+    pub(crate) fn replace(&mut self, old: NodeId, way: Way, linger: Duration) -> Result<NodeId> {
         let new = self.add_node()?;
         self.replacements.push(Replacement {
             old,
@@ -89,7 +84,7 @@ impl Cluster {
         self.replacements.iter().any(|change| change.new == new)
     }
 
-    pub(super) async fn carry_on_replacing(&mut self) -> Result<(), HarnessError> {
+    pub(super) async fn carry_on_replacing(&mut self) -> Result<()> {
         let now = Instant::now();
         let mut changes = std::mem::take(&mut self.replacements);
         for change in &mut changes {

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use kvorum_rig::dice::Dice;
 use kvorum_rig::links::{CLIENTS, Link, RuleId};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::plan::{Act, End, Plan, Rank};
-use crate::cluster::{Cluster, Counts, DiskFaults, HarnessError, Node, Way, WhenFull};
+use crate::cluster::{Cluster, Counts, DiskFaults, Node, Way, WhenFull};
 use crate::flip::flip;
 use crate::history::{Nanos, NodeId};
 use crate::timeline::Mishap;
@@ -126,7 +127,7 @@ impl Ongoing {
         cluster: &mut Cluster,
         shared: &Arc<Shared>,
         at_once: bool,
-    ) -> Result<(), HarnessError> {
+    ) -> Result<()> {
         while let Some(step) = self.plan.steps.get(self.next) {
             let due = self.base + step.after;
             if !at_once && Instant::now() < due {
@@ -163,12 +164,7 @@ impl Ongoing {
         links.iter().filter_map(|(from, to)| Some((id(*from)?, id(*to)?))).collect()
     }
 
-    async fn carry_out(
-        &mut self,
-        cluster: &mut Cluster,
-        act: &Act,
-        shared: &Arc<Shared>,
-    ) -> Result<Done, HarnessError> {
+    async fn carry_out(&mut self, cluster: &mut Cluster, act: &Act, shared: &Arc<Shared>) -> Result<Done> {
         match act {
             Act::Kill(rank) => self.on_node(cluster, *rank, Node::kill)?,
             Act::LosePower(rank, journal) => {
@@ -221,17 +217,12 @@ impl Ongoing {
         &self,
         cluster: &mut Cluster,
         rank: Rank,
-        act: impl FnOnce(&mut Node) -> Result<(), HarnessError>,
-    ) -> Result<(), HarnessError> {
+        act: impl FnOnce(&mut Node) -> Result<()>,
+    ) -> Result<()> {
         self.id(rank).and_then(|id| cluster.node_mut(id)).map_or(Ok(()), act)
     }
 
-    fn break_disk(
-        &mut self,
-        cluster: &mut Cluster,
-        rank: Rank,
-        faults: &DiskFaults,
-    ) -> Result<(), HarnessError> {
+    fn break_disk(&mut self, cluster: &mut Cluster, rank: Rank, faults: &DiskFaults) -> Result<()> {
         let Some(id) = self.id(rank) else { return Ok(()) };
         if let Some(node) = cluster.node_mut(id) {
             let before = node.control().counts()?;
@@ -240,13 +231,7 @@ impl Ongoing {
         Ok(())
     }
 
-    fn fill_disk(
-        &mut self,
-        cluster: &mut Cluster,
-        rank: Rank,
-        left: u64,
-        when_full: WhenFull,
-    ) -> Result<(), HarnessError> {
+    fn fill_disk(&mut self, cluster: &mut Cluster, rank: Rank, left: u64, when_full: WhenFull) -> Result<()> {
         let Some(id) = self.id(rank) else { return Ok(()) };
         if let Some(node) = cluster.node_mut(id) {
             self.filled.push((id, node.fill_disk(left, when_full)?));
@@ -254,7 +239,7 @@ impl Ongoing {
         Ok(())
     }
 
-    fn mend_disks(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
+    fn mend_disks(&mut self, cluster: &mut Cluster) -> Result<()> {
         let state = |node: &Node| if node.is_running() { "runs" } else { "has ended" };
         for (id, number, before) in self.broken.drain(..) {
             if let Some(node) = cluster.node_mut(id) {
@@ -272,7 +257,7 @@ impl Ongoing {
         Ok(())
     }
 
-    fn shift_clock(&mut self, cluster: &mut Cluster, rank: Rank, seconds: i64) -> Result<(), HarnessError> {
+    fn shift_clock(&mut self, cluster: &mut Cluster, rank: Rank, seconds: i64) -> Result<()> {
         let Some(id) = self.id(rank) else { return Ok(()) };
         if let Some(node) = cluster.node_mut(id) {
             self.shifted.push((id, node.shift_clock(seconds)?));
@@ -280,7 +265,7 @@ impl Ongoing {
         Ok(())
     }
 
-    fn shift_clocks_back(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
+    fn shift_clocks_back(&mut self, cluster: &mut Cluster) -> Result<()> {
         for (id, number) in self.shifted.drain(..) {
             if let Some(node) = cluster.node_mut(id) {
                 node.shift_clock_back(number)?;
@@ -304,13 +289,7 @@ impl Ongoing {
         self.ask(cluster, rank, "/v1/compact", json!({ "revision": revision }).to_string());
     }
 
-    fn replace(
-        &mut self,
-        cluster: &mut Cluster,
-        rank: Rank,
-        way: Way,
-        linger: Duration,
-    ) -> Result<Done, HarnessError> {
+    fn replace(&mut self, cluster: &mut Cluster, rank: Rank, way: Way, linger: Duration) -> Result<Done> {
         // One change of the members after the other.
         if cluster.is_changing() {
             return Ok(Done::NotYet);
@@ -388,8 +367,8 @@ impl Ongoing {
         &mut self,
         cluster: &mut Cluster,
         rank: Rank,
-        flip: impl FnOnce(&Path) -> Result<Option<String>, HarnessError>,
-    ) -> Result<Done, HarnessError> {
+        flip: impl FnOnce(&Path) -> Result<Option<String>>,
+    ) -> Result<Done> {
         let Some(node) = self.id(rank).and_then(|id| cluster.node_mut(id)) else { return Ok(Done::Yes) };
         if node.is_running() {
             return Ok(Done::NotYet);

@@ -11,6 +11,8 @@ pub mod plan;
 #[cfg(test)]
 mod tests;
 
+use anyhow::{Result, bail};
+
 use self::Overlap::{Alone, Any, First};
 use self::draw::{Draft, disks, links, load, members, processes};
 pub use self::nemesis::Nemesis;
@@ -129,13 +131,13 @@ impl Fault {
 
     /// The faults of these names. A word such as `kill` takes all that begin with it; `all` and `none` mean
     /// what they say.
-    pub fn select(names: &[String]) -> Result<Vec<Self>, UnknownFault> {
+    pub fn select(names: &[String]) -> Result<Vec<Self>> {
         let means = |name: &String, fault: &Self| {
             name == "all" || fault.name == name || fault.name.starts_with(&format!("{name}-"))
         };
         let is_known = |name: &String| name == "none" || Self::ALL.iter().any(|fault| means(name, fault));
         if let Some(name) = names.iter().find(|name| !is_known(name)) {
-            return Err(UnknownFault { name: name.clone() });
+            bail!("there is no fault {name:?}; there are {}", Self::ALL.map(|fault| fault.name).join(", "));
         }
         Ok(Self::ALL.into_iter().filter(|fault| names.iter().any(|name| means(name, fault))).collect())
     }
@@ -155,12 +157,4 @@ impl PartialEq for Fault {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }
-}
-
-/// A name that no fault has.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no fault {name:?}; there are {}", Fault::ALL.map(|fault| fault.name).join(", "))]
-pub struct UnknownFault {
-    /// The name.
-    pub name: String,
 }

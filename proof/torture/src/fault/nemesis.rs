@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use kvorum_rig::dice::Dice;
 
 use super::act::Ongoing;
 use super::draw;
 use super::plan::{Act, Plan};
 use super::{Fault, Overlap};
-use crate::cluster::{Cluster, HarnessError, Settings};
+use crate::cluster::{Cluster, Settings};
 use crate::history::NodeId;
 use crate::timeline::Mishap;
 use crate::workload::demands::Demand;
@@ -103,12 +104,7 @@ impl Nemesis {
     /// # Errors
     /// When the cluster does not recover though everything is whole, or the harness
     /// itself fails; [`Self::mishaps`] then tells what was done before.
-    pub async fn run(
-        &mut self,
-        cluster: &mut Cluster,
-        until: Instant,
-        dice: &mut Dice,
-    ) -> Result<(), HarnessError> {
+    pub async fn run(&mut self, cluster: &mut Cluster, until: Instant, dice: &mut Dice) -> Result<()> {
         while Instant::now() < until && !self.faults.is_empty() {
             let round = draw_round(&self.faults, cluster.settings().nodes as usize, &mut dice.fork());
             self.play(cluster, round, until).await?;
@@ -117,12 +113,7 @@ impl Nemesis {
     }
 
     /// Does one fault, makes everything whole and waits until the cluster has recovered.
-    pub async fn inflict(
-        &mut self,
-        cluster: &mut Cluster,
-        fault: Fault,
-        dice: &mut Dice,
-    ) -> Result<(), HarnessError> {
+    pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<()> {
         let plan = draw::plan(fault, cluster.settings().nodes as usize, dice);
         let until = Instant::now() + plan.length() + RECOVERY_LIMIT;
         let round = Round { plans: vec![(Duration::ZERO, plan)], rest: Some(Duration::ZERO) };
@@ -130,12 +121,7 @@ impl Nemesis {
         self.end(cluster).await
     }
 
-    async fn play(
-        &mut self,
-        cluster: &mut Cluster,
-        round: Round,
-        until: Instant,
-    ) -> Result<(), HarnessError> {
+    async fn play(&mut self, cluster: &mut Cluster, round: Round, until: Instant) -> Result<()> {
         let begun = Instant::now();
         let mut waiting = round.plans.into_iter().peekable();
         loop {
@@ -162,7 +148,7 @@ impl Nemesis {
         }
     }
 
-    async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<(), HarnessError> {
+    async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<()> {
         if !is_possible(&plan, cluster.settings()) {
             *self.skipped.entry(plan.fault.name).or_default() += 1;
             return Ok(());
@@ -179,7 +165,7 @@ impl Nemesis {
     }
 
     /// Does what is due and notes what is over.
-    async fn look(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
+    async fn look(&mut self, cluster: &mut Cluster) -> Result<()> {
         for ongoing in &mut self.ongoing {
             ongoing.go_on(cluster, &self.shared, false).await?;
         }
@@ -197,7 +183,7 @@ impl Nemesis {
 
     /// Does all that is left of what has begun, and waits until the cluster has
     /// recovered from it.
-    async fn finish(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
+    async fn finish(&mut self, cluster: &mut Cluster) -> Result<()> {
         let end = Instant::now() + RECOVERY_LIMIT;
         while !self.ongoing.is_empty()
             && (Instant::now() < end || self.ongoing.iter().any(Ongoing::is_looked_at))
@@ -212,7 +198,7 @@ impl Nemesis {
         cluster.settle(RECOVERY_LIMIT).await
     }
 
-    async fn end(&mut self, cluster: &mut Cluster) -> Result<(), HarnessError> {
+    async fn end(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.finish(cluster).await?;
         cluster.recover(RECOVERY_LIMIT).await
     }

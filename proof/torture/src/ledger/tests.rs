@@ -244,7 +244,8 @@ fn a_run_that_would_damage_the_table_is_refused() {
             Entry { mutant: Some(text.to_owned()), ..entry(1) },
         ];
         for entry in unfit {
-            assert!(matches!(append(&path, entry), Err(LedgerError::Unfit { .. })), "{text:?}");
+            let error = append(&path, entry).unwrap_err().to_string();
+            assert!(error.contains("can't stand in a table"), "{text:?}: {error}");
         }
     }
     assert!(!path.exists());

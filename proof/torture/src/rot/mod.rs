@@ -12,19 +12,19 @@ mod script;
 mod series;
 mod unreadable;
 
-use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use kvorum_rig::dice::Dice;
 
-pub use self::series::{Series, SeriesError};
+pub use self::series::Series;
 
 use self::play::{Play, Rest};
 use self::script::Script;
 use crate::check::{self, Verdict};
-use crate::cluster::{Cluster, HarnessError, Settings, kill_leftovers};
+use crate::cluster::{Cluster, Settings, kill_leftovers, remove_folder};
 use crate::history::History;
 use crate::record::Clock;
 use crate::restores::Restorer;
@@ -69,7 +69,7 @@ pub struct Account {
 ///
 /// # Errors
 /// When no cluster came to be. All that goes wrong later is in the account.
-pub async fn run(plan: &Plan) -> Result<Account, HarnessError> {
+pub async fn run(plan: &Plan) -> Result<Account> {
     let begun = Instant::now();
     let mut cluster = Cluster::form(settings(plan, begun)).await?;
     let clock = Clock::since(begun);
@@ -85,7 +85,7 @@ pub async fn run(plan: &Plan) -> Result<Account, HarnessError> {
     let rest = match played {
         Ok(()) => clients.follow(endpoints, actor.rest()).await,
         Err(error) => {
-            actor.account.broken.push(error.to_string());
+            actor.account.broken.push(format!("{error:#}"));
             Rest::Broken
         }
     };
@@ -134,7 +134,7 @@ async fn judge(history: History, folder: &Path, check: fn(&History) -> Verdict) 
         let found = check(&history);
         let saved = if found.passed() { Ok(()) } else { history.save(&folder).map(drop) };
         let told = found.problems.iter().map(ToString::to_string);
-        told.chain(saved.err().map(|error| error.to_string())).collect()
+        told.chain(saved.err().map(|error| format!("{error:#}"))).collect()
     });
     judging.await.unwrap_or_else(|error| vec![format!("the checkers failed: {error}")])
 }
@@ -172,12 +172,7 @@ fn options() -> Options {
 }
 
 /// Removes a folder that may hold an earlier run, whose nodes may even go on.
-fn clear(folder: &Path) -> Result<(), HarnessError> {
+fn clear(folder: &Path) -> Result<()> {
     kill_leftovers(folder)?;
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(HarnessError::io(format!("removing {}", folder.display()))(error))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    remove_folder(folder)
 }

@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvorum_rig::dice::Dice;
 use tokio::task::JoinHandle;
 
 use super::script::{During, Event, Hit, Script};
 use super::unreadable::unreadable;
 use super::{Account, rescue};
-use crate::cluster::{Cluster, HarnessError, Node, Way, read_records};
+use crate::cluster::{Cluster, Node, Way, read_records};
 use crate::flip::flip;
 use crate::history::{Moment, NodeId, NodeState, RestoredState};
 use crate::restores;
@@ -75,10 +76,8 @@ impl Play {
     }
 
     /// Lets everything happen.
-    pub(super) async fn act(&mut self) -> Result<(), HarnessError> {
-        if !self.write(OLD).await? {
-            return Err(HarnessError::Refused("a sound cluster takes no writes".to_owned()));
-        }
+    pub(super) async fn act(&mut self) -> Result<()> {
+        ensure!(self.write(OLD).await?, "a sound cluster takes no writes");
         self.snapshots().await;
         self.order = self.cluster.ids();
         let leader = self.cluster.leader().await;
@@ -114,7 +113,7 @@ impl Play {
         self.script.hits.len() > 1 && status.contains("`kvorum recover`")
     }
 
-    async fn strike(&mut self, rank: usize, hit: &Hit) -> Result<(), HarnessError> {
+    async fn strike(&mut self, rank: usize, hit: &Hit) -> Result<()> {
         match hit.during {
             During::Run => {}
             During::Stop => self.on_node(rank, Node::terminate)?,
@@ -139,7 +138,7 @@ impl Play {
         self.cluster.tick().await
     }
 
-    async fn happen(&mut self, event: Event) -> Result<(), HarnessError> {
+    async fn happen(&mut self, event: Event) -> Result<()> {
         let order = self.order.clone();
         let id = |rank: usize| order.get(rank).copied().unwrap_or_default();
         let told = match event {
@@ -188,7 +187,7 @@ impl Play {
         self.cluster.tend(pause).await
     }
 
-    async fn replace(&mut self, rank: usize) -> Result<String, HarnessError> {
+    async fn replace(&mut self, rank: usize) -> Result<String> {
         let Some(old) = self.order.get(rank).copied() else { return Ok(String::new()) };
         // A node that still joins would be removed, and its own replacement would never end.
         if self.cluster.is_replacing(old) {
@@ -234,11 +233,7 @@ impl Play {
         }
     }
 
-    fn on_node(
-        &mut self,
-        rank: usize,
-        act: impl FnOnce(&mut Node) -> Result<(), HarnessError>,
-    ) -> Result<(), HarnessError> {
+    fn on_node(&mut self, rank: usize, act: impl FnOnce(&mut Node) -> Result<()>) -> Result<()> {
         self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)).map_or(Ok(()), act)
     }
 
@@ -248,7 +243,7 @@ impl Play {
         }
     }
 
-    async fn wait_until_down(&mut self, rank: usize) -> Result<(), HarnessError> {
+    async fn wait_until_down(&mut self, rank: usize) -> Result<()> {
         let is_up = |play: &Self| {
             play.order.get(rank).and_then(|id| play.cluster.node(*id)).is_some_and(Node::is_running)
         };
@@ -259,7 +254,7 @@ impl Play {
     }
 
     /// Writes new keys, and looks after the cluster meanwhile. False if that took too long.
-    async fn write(&mut self, (count, together): (usize, usize)) -> Result<bool, HarnessError> {
+    async fn write(&mut self, (count, together): (usize, usize)) -> Result<bool> {
         let writing = tokio::spawn(stock(Arc::clone(&self.shared), self.dice.fork(), count, together));
         let end = Instant::now() + SERVED;
         while !writing.is_finished() {
@@ -290,7 +285,7 @@ impl Play {
             Ok(output) => [output.stdout, output.stderr]
                 .map(|text| String::from_utf8_lossy(&text).into_owned())
                 .concat(),
-            Err(error) => error,
+            Err(error) => format!("{error:#}"),
         }
     }
 
@@ -299,17 +294,17 @@ impl Play {
     pub(super) async fn rest(&mut self) -> Rest {
         let begun = Instant::now();
         let started = stop_all(&mut self.cluster).await.and_then(|()| self.cluster.heal());
-        let mut seen = started.err().map(|error| error.to_string()).unwrap_or_default();
+        let mut seen = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
         while begun.elapsed() < MENDED && !self.is_given_up() && !self.is_stuck {
             match self.look().await {
                 Ok(states) => {
                     self.account.mended_after = Some(begun.elapsed().as_secs());
                     return Rest::Whole(states);
                 }
-                Err(error) => seen = error,
+                Err(error) => seen = format!("{error:#}"),
             }
             if let Err(error) = self.cluster.tend(LOOK).await {
-                seen = error.to_string();
+                seen = format!("{error:#}");
             }
         }
         let time = begun.elapsed();
@@ -319,7 +314,7 @@ impl Play {
             self.account.followed.push("`kvorum recover`, as `kvorum status` said".to_owned());
             match rescue::recover(&mut self.cluster).await {
                 Ok(state) => return Rest::Recovered(state),
-                Err(error) => self.account.broken.push(error),
+                Err(error) => self.account.broken.push(format!("{error:#}")),
             }
         }
         let text = format!("the nodes are not whole after {time:?}: {seen}; {left}; `kvorum status`: {told}");
@@ -331,14 +326,13 @@ impl Play {
         self.cluster.ids().iter().filter_map(|id| self.cluster.node(*id)).any(Node::is_given_up)
     }
 
-    async fn look(&mut self) -> Result<Vec<(NodeState, RestoredState)>, String> {
+    async fn look(&mut self) -> Result<Vec<(NodeState, RestoredState)>> {
         for (id, status) in self.cluster.statuses().await {
-            if let Some(damage) = status.map_err(|error| format!("node {id}: {error}"))?.damage {
-                return Err(format!("node {id} is damaged: {damage}"));
+            if let Some(damage) = status.map_err(|error| anyhow!("node {id}: {error}"))?.damage {
+                bail!("node {id} is damaged: {damage}");
             }
         }
-        let states = self.cluster.final_states(Duration::from_secs(10)).await;
-        let states = states.map_err(|error| error.to_string())?;
+        let states = self.cluster.final_states(Duration::from_secs(10)).await?;
         let mut all = Vec::new();
         for state in states {
             let past = self.past(&state).await?;
@@ -348,15 +342,14 @@ impl Play {
     }
 
     /// The records of a node as of an earlier revision.
-    async fn past(&mut self, state: &NodeState) -> Result<RestoredState, String> {
+    async fn past(&mut self, state: &NodeState) -> Result<RestoredState> {
         let revision = 2 + self.dice.below(state.revision.max(3) as usize - 2) as i64;
-        let node = self.cluster.node(state.node).ok_or("there is no such node")?;
+        let node = self.cluster.node(state.node).context("there is no such node")?;
         let at = format!("&revision={revision}");
         let records = read_records(self.cluster.http(), node.direct(), &at, revision).await;
+        let records = records.with_context(|| format!("node {} at revision {revision}", state.node))?;
         let records =
-            records.map_err(|error| format!("node {} at revision {revision}: {error}", state.node))?;
-        let records =
-            records.ok_or_else(|| format!("node {} does not show revision {revision}", state.node))?;
+            records.with_context(|| format!("node {} does not show revision {revision}", state.node))?;
         Ok(RestoredState { wanted: Moment::Revision(revision), revision, records })
     }
 
@@ -386,7 +379,7 @@ impl Play {
     /// Ends all nodes; gives the account, and the backups that are to be good.
     pub(super) async fn end(mut self) -> (Account, Vec<PathBuf>) {
         if let Err(error) = self.cluster.stop().await {
-            self.account.broken.push(format!("the nodes could not be stopped: {error}"));
+            self.account.broken.push(format!("the nodes could not be stopped: {error:#}"));
         }
         self.cluster.search_logs();
         self.look_for_spread();
@@ -398,7 +391,7 @@ impl Play {
 }
 
 /// Stops all nodes in order.
-pub(super) async fn stop_all(cluster: &mut Cluster) -> Result<(), HarnessError> {
+pub(super) async fn stop_all(cluster: &mut Cluster) -> Result<()> {
     for id in cluster.ids() {
         cluster.node_mut(id).map_or(Ok(()), Node::terminate)?;
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use serde::Deserialize;
 
 use super::play::stop_all;
@@ -25,8 +26,8 @@ struct Report {
 }
 
 /// Makes a new cluster of all folders together, and reads what its only node has.
-pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState, String> {
-    stop_all(cluster).await.map_err(|error| error.to_string())?;
+pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState> {
+    stop_all(cluster).await?;
     let nodes: Vec<_> = cluster.ids().into_iter().filter_map(|id| cluster.node(id)).collect();
     let mut command = restores::command(&cluster.settings().binary);
     command.args(["recover", "--yes", "--json"]);
@@ -36,19 +37,20 @@ pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState, String> 
     let output = restores::run(command).await?;
     let told = String::from_utf8_lossy(&output.stderr);
     let report: Report = serde_json::from_slice(&output.stdout).map_err(|error| {
-        format!("`kvorum recover` ended with {}: {error}: {}", output.status, told.trim())
+        anyhow!("`kvorum recover` ended with {}: {error}: {}", output.status, told.trim())
     })?;
     let is_chosen = |folder: &Path| folder == Path::new(&report.chosen);
     let chosen = nodes.iter().find(|node| is_chosen(&node.disk().data())).map(|node| node.id);
-    let id = chosen.ok_or_else(|| format!("`kvorum recover` chose {}, which is no node's", report.chosen))?;
+    let id =
+        chosen.with_context(|| format!("`kvorum recover` chose {}, which is no node's", report.chosen))?;
     if let Some(node) = cluster.node_mut(id) {
         node.let_run();
     }
     let at = format!("&revision={}", report.bumped_revision);
     let end = Instant::now() + LIMIT;
     loop {
-        cluster.tend(LOOK).await.map_err(|error| error.to_string())?;
-        let node = cluster.node(id).ok_or("there is no such node")?;
+        cluster.tend(LOOK).await?;
+        let node = cluster.node(id).context("there is no such node")?;
         let read = read_records(cluster.http(), node.direct(), &at, report.bumped_revision).await;
         match read {
             Ok(Some(records)) => {
@@ -62,8 +64,8 @@ pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState, String> 
                 });
             }
             Ok(None) | Err(_) if Instant::now() < end => {}
-            Ok(None) => return Err("the recovered node does not answer".to_owned()),
-            Err(error) => return Err(format!("the recovered node can't be read: {error}")),
+            Ok(None) => bail!("the recovered node does not answer"),
+            Err(error) => bail!("the recovered node can't be read: {error:#}"),
         }
     }
 }

@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 
 use super::{Account, Plan, clear, draw, run};
-use crate::cluster::HarnessError;
-use crate::ledger::{self, Ledger, LedgerError, Rotten};
+use crate::ledger::{self, Ledger, Rotten};
 
 /// Ports of all runs, apart from those of other tests.
 const PORTS: Range<u16> = 20_000..27_000;
@@ -42,17 +42,6 @@ pub struct Series {
     pub mutant: Option<String>,
 }
 
-/// Why a series ended early.
-#[derive(Debug, thiserror::Error)]
-pub enum SeriesError {
-    /// There was no cluster to begin with, or a file of the harness can't be used.
-    #[error(transparent)]
-    Harness(#[from] HarnessError),
-    /// The ledger can't be used.
-    #[error(transparent)]
-    Ledger(#[from] LedgerError),
-}
-
 /// The runs that are still to be made, and those that were.
 struct Progress {
     seeds: Vec<u64>,
@@ -64,7 +53,7 @@ impl Series {
     ///
     /// # Errors
     /// When a run could not take place. A broken promise is no error.
-    pub async fn run(&self, tell: impl Fn(&Rotten, &Account)) -> Result<Vec<Rotten>, SeriesError> {
+    pub async fn run(&self, tell: impl Fn(&Rotten, &Account)) -> Result<Vec<Rotten>> {
         let known = self.ledger.as_deref().map(Ledger::load).transpose()?.unwrap_or_default();
         let is_mine = |entry: &&Rotten| entry.commit == self.commit;
         let known = known.rotten.iter().filter(is_mine).map(|entry| (entry.seed, entry.damaged));
@@ -94,7 +83,7 @@ impl Series {
         begun: Instant,
         progress: &Mutex<Progress>,
         tell: &impl Fn(&Rotten, &Account),
-    ) -> Result<(), SeriesError> {
+    ) -> Result<()> {
         let share = (PORTS.end - PORTS.start) / self.at_once.max(1);
         let first = PORTS.start + lane * share;
         while self.time.is_none_or(|time| begun.elapsed() < time) {
@@ -108,7 +97,7 @@ impl Series {
                 mutant: self.mutant.clone(),
             };
             clear(&plan.folder)?;
-            let date = ledger::date().map_err(HarnessError::io("asking `date` for the date"))?;
+            let date = ledger::date().context("asking `date` for the date")?;
             let account = run(&plan).await?;
             let entry = Rotten {
                 date,
@@ -125,7 +114,7 @@ impl Series {
             } else {
                 let path = plan.folder.join("broken.txt");
                 let text = [&account.flipped[..], &account.followed, &account.broken].concat().join("\n\n");
-                fs::write(&path, text).map_err(HarnessError::io(format!("writing {}", path.display())))?;
+                fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
             }
             tell(&entry, &account);
             let mut progress = progress.lock().await;

@@ -1,8 +1,9 @@
 //! Faults of a node's disk and clock; there may be several at once.
 
+use anyhow::Result;
+
 use super::Node;
 use crate::cluster::control::DiskFaults;
-use crate::cluster::error::HarnessError;
 use crate::cluster::system::Signal;
 
 /// The duty of a node while its disk is full.
@@ -18,7 +19,7 @@ pub enum WhenFull {
 
 impl Node {
     /// Makes its disk do something wrong; gives a number to end that by.
-    pub(crate) fn begin_disk_faults(&mut self, faults: DiskFaults) -> Result<u64, HarnessError> {
+    pub(crate) fn begin_disk_faults(&mut self, faults: DiskFaults) -> Result<u64> {
         self.met_disk_faults |= faults.may_end_a_node();
         self.next_fault += 1;
         self.disk_faults.insert(self.next_fault, faults);
@@ -27,18 +28,18 @@ impl Node {
     }
 
     /// Ends what [`Self::begin_disk_faults`] began.
-    pub(crate) fn end_disk_faults(&mut self, number: u64) -> Result<(), HarnessError> {
+    pub(crate) fn end_disk_faults(&mut self, number: u64) -> Result<()> {
         self.disk_faults.remove(&number);
         self.set_disk()
     }
 
-    pub(super) fn set_disk(&self) -> Result<(), HarnessError> {
+    pub(super) fn set_disk(&self) -> Result<()> {
         let all = self.disk_faults.values().fold(self.disk_nature.clone(), |all, more| all.and(more));
         self.control.set_disk(&all)
     }
 
     /// Fills its disk but for so many bytes; gives a number to end that by.
-    pub(crate) fn fill_disk(&mut self, left: u64, when_full: WhenFull) -> Result<u64, HarnessError> {
+    pub(crate) fn fill_disk(&mut self, left: u64, when_full: WhenFull) -> Result<u64> {
         if !self.is_power_off && !self.is_wiped {
             self.disk.fill(left)?;
         }
@@ -49,7 +50,7 @@ impl Node {
     }
 
     /// Makes room on its disk again.
-    pub(crate) fn free_disk(&mut self, number: u64) -> Result<(), HarnessError> {
+    pub(crate) fn free_disk(&mut self, number: u64) -> Result<()> {
         if !self.is_power_off && !self.is_wiped {
             self.disk.free()?;
         }
@@ -58,7 +59,7 @@ impl Node {
     }
 
     /// Sets its wall clock ahead or back; gives a number to undo that by.
-    pub(crate) fn shift_clock(&mut self, seconds: i64) -> Result<u64, HarnessError> {
+    pub(crate) fn shift_clock(&mut self, seconds: i64) -> Result<u64> {
         self.next_fault += 1;
         self.clocks.insert(self.next_fault, seconds);
         self.set_clock()?;
@@ -66,17 +67,17 @@ impl Node {
     }
 
     /// Undoes a shift of the clock.
-    pub(crate) fn shift_clock_back(&mut self, number: u64) -> Result<(), HarnessError> {
+    pub(crate) fn shift_clock_back(&mut self, number: u64) -> Result<()> {
         self.clocks.remove(&number);
         self.set_clock()
     }
 
-    fn set_clock(&self) -> Result<(), HarnessError> {
+    fn set_clock(&self) -> Result<()> {
         self.control.set_clock(self.clocks.values().sum())
     }
 
     /// Lets go of everything that holds it: it runs with a good disk and the right time.
-    pub(crate) fn heal(&mut self) -> Result<(), HarnessError> {
+    pub(crate) fn heal(&mut self) -> Result<()> {
         self.down = 0;
         self.disk_faults.clear();
         self.clocks.clear();

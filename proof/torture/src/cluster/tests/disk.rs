@@ -12,7 +12,7 @@ use crate::cluster::{
 fn can_make_disks(folder: &std::path::Path) -> bool {
     let result = image_disks_work(folder);
     if let Err(error) = &result {
-        println!("skipped: {error}");
+        println!("skipped: {error:#}");
     }
     result.is_ok()
 }
