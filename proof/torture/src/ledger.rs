@@ -4,16 +4,15 @@
 //! that does not give the same text, somebody or something has changed it, and it is left
 //! alone: a ledger that repairs itself proves nothing.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
 pub use self::restored::Restored;
 pub use self::rotten::Rotten;
 pub use self::simulated::Simulated;
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 
-use self::table::{Cells, Line, NOTHING, optional};
+use self::table::{Cell, Row, optional};
 use crate::timeline::Kind;
 
 mod restored;
@@ -32,49 +31,22 @@ must find; it counts in no total but its own. Each line of simulated clusters is
 simulation. This file is generated and refuses to be edited.
 ";
 
-const HEADS: [&str; 25] = [
-    "date",
-    "commit",
-    "nodes",
-    "seed",
-    "seconds",
-    "kill",
-    "power loss",
-    "partition",
-    "partial partition",
-    "bad link",
-    "pause",
-    "disk",
-    "clock",
-    "membership",
-    "bit flip",
-    "restart",
-    "transfer",
-    "maintenance",
-    "load",
-    "operations",
-    "unknown",
-    "verdict",
-    "recovery median ms",
-    "recovery largest ms",
-    "mutant",
-];
-
-const KINDS: [Kind; 14] = [
-    Kind::Kill,
-    Kind::PowerLoss,
-    Kind::Partition,
-    Kind::PartialPartition,
-    Kind::BadLink,
-    Kind::Pause,
-    Kind::Disk,
-    Kind::Clock,
-    Kind::Membership,
-    Kind::BitFlip,
-    Kind::Restart,
-    Kind::Transfer,
-    Kind::Maintenance,
-    Kind::Load,
+/// The kinds of faults, and the heads of their columns.
+pub const KINDS: [(Kind, &str); 14] = [
+    (Kind::Kill, "kill"),
+    (Kind::PowerLoss, "power loss"),
+    (Kind::Partition, "partition"),
+    (Kind::PartialPartition, "partial partition"),
+    (Kind::BadLink, "bad link"),
+    (Kind::Pause, "pause"),
+    (Kind::Disk, "disk"),
+    (Kind::Clock, "clock"),
+    (Kind::Membership, "membership"),
+    (Kind::BitFlip, "bit flip"),
+    (Kind::Restart, "restart"),
+    (Kind::Transfer, "transfer"),
+    (Kind::Maintenance, "maintenance"),
+    (Kind::Load, "load"),
 ];
 
 /// A run.
@@ -90,8 +62,8 @@ pub struct Entry {
     pub seed: u64,
     /// How long clients worked.
     pub seconds: u64,
-    /// How often each kind of fault struck; what is missing never did.
-    pub faults: BTreeMap<Kind, u64>,
+    /// How often each kind of fault struck, in the order of [`KINDS`].
+    pub faults: [u64; KINDS.len()],
     /// Calls that were checked.
     pub operations: u64,
     /// Calls whose outcome was unknown.
@@ -99,8 +71,10 @@ pub struct Entry {
     /// Promises that were broken.
     pub problems: u64,
     /// Milliseconds from the kill of a leader to the first acknowledged write that began
-    /// after it: the median, and the largest.
-    pub recovery: Option<(u64, u64)>,
+    /// after it: the median.
+    pub recovery_median: Option<u64>,
+    /// The largest of them.
+    pub recovery_largest: Option<u64>,
     /// The mistake that was built in on purpose.
     pub mutant: Option<String>,
 }
@@ -123,12 +97,8 @@ pub struct Ledger {
 /// # Errors
 /// When the run does not fit, or the file is damaged or can't be written; it is then as it
 /// was before.
-pub fn append(path: &Path, entry: Entry) -> Result<Ledger> {
-    check_texts([
-        ("date", Some(&entry.date)),
-        ("commit", Some(&entry.commit)),
-        ("mutant", entry.mutant.as_ref()),
-    ])?;
+pub fn append(path: &Path, mut entry: Entry) -> Result<Ledger> {
+    table::check(&mut entry)?;
     update(path, |ledger| ledger.entries.push(entry))
 }
 
@@ -136,8 +106,8 @@ pub fn append(path: &Path, entry: Entry) -> Result<Ledger> {
 ///
 /// # Errors
 /// As there.
-pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger> {
-    check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
+pub fn append_restored(path: &Path, mut entry: Restored) -> Result<Ledger> {
+    table::check(&mut entry)?;
     update(path, |ledger| ledger.restored.push(entry))
 }
 
@@ -145,13 +115,8 @@ pub fn append_restored(path: &Path, entry: Restored) -> Result<Ledger> {
 ///
 /// # Errors
 /// As there.
-pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger> {
-    check_texts([
-        ("date", Some(&entry.date)),
-        ("commit", Some(&entry.commit)),
-        ("flipped", Some(&entry.flipped)),
-        ("what followed", Some(&entry.followed)),
-    ])?;
+pub fn append_rotten(path: &Path, mut entry: Rotten) -> Result<Ledger> {
+    table::check(&mut entry)?;
     update(path, |ledger| ledger.rotten.push(entry))
 }
 
@@ -159,8 +124,8 @@ pub fn append_rotten(path: &Path, entry: Rotten) -> Result<Ledger> {
 ///
 /// # Errors
 /// As there.
-pub fn append_simulated(path: &Path, entry: Simulated) -> Result<Ledger> {
-    check_texts([("date", Some(&entry.date)), ("commit", Some(&entry.commit))])?;
+pub fn append_simulated(path: &Path, mut entry: Simulated) -> Result<Ledger> {
+    table::check(&mut entry)?;
     update(path, |ledger| ledger.simulated.push(entry))
 }
 
@@ -192,93 +157,30 @@ pub fn date() -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-fn check_texts<const N: usize>(fields: [(&'static str, Option<&String>); N]) -> Result<()> {
-    for (field, text) in fields.into_iter().filter_map(|(field, text)| Some((field, text?))) {
-        let unfit = text.is_empty()
-            || text == NOTHING
-            || text.trim() != text
-            || text.chars().any(|character| character == '|' || character.is_control());
-        ensure!(
-            !unfit,
-            "{field} {text:?} can't stand in a table: it must be a line without bars, and not be empty"
-        );
-    }
-    Ok(())
-}
-
-impl Entry {
-    fn verdict(&self) -> String {
-        match (self.problems, &self.mutant) {
-            (0, None) => "held".to_owned(),
-            (0, Some(_)) => "missed".to_owned(),
-            (count, None) => format!("{count} broken"),
-            (count, Some(_)) => format!("caught by {count}"),
-        }
-    }
-}
-
-impl Line for Entry {
+impl Row for Entry {
     const TITLE: &str = "\n## Runs\n\n";
-    const HEADS: &[&str] = &HEADS;
 
-    fn cells(&self) -> Vec<String> {
-        let mut cells = vec![
-            self.date.clone(),
-            self.commit.clone(),
-            self.nodes.to_string(),
-            self.seed.to_string(),
-            self.seconds.to_string(),
+    fn columns(&mut self) -> Vec<(&'static str, Cell<'_>)> {
+        let verdict = if self.mutant.is_some() { Cell::Caught } else { Cell::Broken };
+        let mut columns = vec![
+            ("date", Cell::Text(&mut self.date)),
+            ("commit", Cell::Text(&mut self.commit)),
+            ("nodes", Cell::Number(&mut self.nodes)),
+            ("seed", Cell::Number(&mut self.seed)),
+            ("seconds", Cell::Number(&mut self.seconds)),
         ];
-        cells.extend(KINDS.iter().map(|kind| self.faults.get(kind).copied().unwrap_or(0).to_string()));
-        cells.extend([
-            self.operations.to_string(),
-            self.unknown.to_string(),
-            self.verdict(),
-            optional(self.recovery.map(|(median, _)| median)),
-            optional(self.recovery.map(|(_, largest)| largest)),
-            optional(self.mutant.as_ref()),
+        columns.extend(
+            KINDS.iter().zip(&mut self.faults).map(|((_, head), count)| (*head, Cell::Number(count))),
+        );
+        columns.extend([
+            ("operations", Cell::Number(&mut self.operations)),
+            ("unknown", Cell::Number(&mut self.unknown)),
+            ("verdict", verdict(&mut self.problems)),
+            ("recovery median ms", Cell::OptionalNumber(&mut self.recovery_median)),
+            ("recovery largest ms", Cell::OptionalNumber(&mut self.recovery_largest)),
+            ("mutant", Cell::OptionalText(&mut self.mutant)),
         ]);
-        cells
-    }
-
-    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
-        let (date, commit) = (cells.text(), cells.text());
-        let (nodes, seed, seconds) = (cells.number()?, cells.number()?, cells.number()?);
-        let mut faults = BTreeMap::new();
-        for kind in KINDS {
-            let count = cells.number()?;
-            if count > 0 {
-                faults.insert(kind, count);
-            }
-        }
-        let (operations, unknown) = (cells.number()?, cells.number()?);
-        let problems = verdict_count(&cells.text())?;
-        let recovery = cells.optional()?.zip(cells.optional()?);
-        let mutant = Some(cells.text()).filter(|text| text != NOTHING);
-        Ok(Self {
-            date,
-            commit,
-            nodes,
-            seed,
-            seconds,
-            faults,
-            operations,
-            unknown,
-            problems,
-            recovery,
-            mutant,
-        })
-    }
-}
-
-fn verdict_count(cell: &str) -> Result<u64, String> {
-    match cell {
-        "held" | "missed" => Ok(0),
-        _ => cell
-            .strip_suffix(" broken")
-            .or_else(|| cell.strip_prefix("caught by "))
-            .and_then(|count| count.parse().ok())
-            .ok_or_else(|| format!("verdict is {cell:?}")),
+        columns
     }
 }
 
@@ -337,11 +239,12 @@ impl Ledger {
         let mutants: Vec<_> = self.entries.iter().filter(|entry| entry.mutant.is_some()).collect();
         let sum = |of: fn(&Entry) -> u64| runs.iter().map(|entry| of(entry)).sum::<u64>();
         let seconds = sum(|entry| entry.seconds);
-        let faults = |kind| runs.iter().filter_map(|entry| entry.faults.get(&kind)).sum::<u64>();
+        let faults = |place: usize| runs.iter().filter_map(|entry| entry.faults.get(place)).sum::<u64>();
+        let kinds = KINDS.map(|(_, head)| format!("of these: {head}"));
         let held = runs.iter().filter(|entry| entry.problems == 0).count();
         let caught = mutants.iter().filter(|entry| entry.problems > 0).count();
-        let largest = runs.iter().filter_map(|entry| Some(entry.recovery?.1)).max();
-        let mut medians: Vec<_> = runs.iter().filter_map(|entry| Some(entry.recovery?.0)).collect();
+        let largest = runs.iter().filter_map(|entry| entry.recovery_largest).max();
+        let mut medians: Vec<_> = runs.iter().filter_map(|entry| entry.recovery_median).collect();
         medians.sort_unstable();
         let millis = |time: Option<u64>| optional(time.map(|time| format!("{} ms", grouped(time))));
         let mut lines = vec![
@@ -354,11 +257,9 @@ impl Ledger {
             ("Operations checked", grouped(sum(|entry| entry.operations))),
             ("Operations of unknown outcome", grouped(sum(|entry| entry.unknown))),
             ("Promises broken", grouped(sum(|entry| entry.problems))),
-            ("Faults", grouped(KINDS.into_iter().map(faults).sum())),
+            ("Faults", grouped(sum(|entry| entry.faults.iter().sum()))),
         ];
-        for (kind, head) in KINDS.into_iter().zip(HEADS.into_iter().skip(5)) {
-            lines.push((head, grouped(faults(kind))));
-        }
+        lines.extend(kinds.iter().enumerate().map(|(place, name)| (name.as_str(), grouped(faults(place)))));
         lines.extend([
             (
                 "Recovery after a leader's kill, median of the runs' medians",
@@ -388,8 +289,7 @@ impl Ledger {
         }
         text.push_str("\n## Totals\n\n| what | total |\n| --- | --- |\n");
         for (name, value) in lines {
-            let indent = if HEADS.contains(&name) { "of these: " } else { "" };
-            writeln!(text, "| {indent}{name} | {value} |").expect("a string takes everything");
+            writeln!(text, "| {name} | {value} |").expect("a string takes everything");
         }
     }
 

@@ -418,7 +418,8 @@ fn temporary() -> PathBuf {
 /// Tells what a run gave; whether no promise was broken.
 fn show(ran: &Ran) -> bool {
     let Ran { verdict, entry, page, skipped, .. } = ran;
-    let faults = entry.faults.iter().map(|(kind, count)| format!("{kind:?} {count}"));
+    let faults = ledger::KINDS.iter().zip(entry.faults).filter(|(_, count)| *count > 0);
+    let faults = faults.map(|((kind, _), count)| format!("{kind:?} {count}"));
     warn(&format!("faults: {}", faults.collect::<Vec<_>>().join(", ")));
     if !skipped.is_empty() {
         let list = skipped.iter().map(|(fault, count)| format!("{fault} {count}"));
@@ -434,7 +435,7 @@ fn show(ran: &Ran) -> bool {
         warn(&format!("BROKEN {}: {}", problem.check, problem.text));
     }
     warn(&format!("report: {}", page.display()));
-    let recovery = match entry.recovery {
+    let recovery = match entry.recovery_median.zip(entry.recovery_largest) {
         Some((median, largest)) => {
             format!("; recovery after a leader's kill: median {median} ms, largest {largest} ms")
         }

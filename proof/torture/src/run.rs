@@ -17,7 +17,7 @@ use crate::check;
 use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
 use crate::fault::{Fault, Nemesis};
 use crate::history::{History, Nanos, NodeState, Outcome};
-use crate::ledger::{Entry, Restored};
+use crate::ledger::{Entry, KINDS, Restored};
 use crate::record::Clock;
 use crate::report::{self, Check, Problem, Run, Verdict};
 use crate::restores::{Restorer, Restores};
@@ -304,15 +304,12 @@ fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {
 }
 
 fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict) -> Entry {
-    let mut faults = std::collections::BTreeMap::new();
-    for mishap in mishaps {
-        *faults.entry(mishap.kind).or_default() += mishap.count;
-    }
+    let count = |kind| mishaps.iter().filter(|mishap| mishap.kind == kind).map(|mishap| mishap.count).sum();
     let of_leaders = report::recoveries(history, mishaps)
         .into_iter()
         .filter(|recovery| recovery.fault == "kill-leader")
         .filter_map(|recovery| recovery.from_begin);
-    let millis = |nanos: u64| nanos / 1_000_000;
+    let recovery = report::spread(of_leaders);
     let unknown =
         |operation: &&crate::history::Operation| matches!(operation.outcome, Outcome::Unknown { .. });
     Entry {
@@ -321,11 +318,12 @@ fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict)
         nodes: run.nodes as u64,
         seed: run.seed,
         seconds: run.duration / 1_000_000_000,
-        faults,
+        faults: KINDS.map(|(kind, _)| count(kind)),
         operations: history.operations.len() as u64,
         unknown: history.operations.iter().filter(unknown).count() as u64,
         problems: verdict.problems.len() as u64,
-        recovery: report::spread(of_leaders).map(|spread| (millis(spread.median), millis(spread.largest))),
+        recovery_median: recovery.map(|spread| spread.median / 1_000_000),
+        recovery_largest: recovery.map(|spread| spread.largest / 1_000_000),
         mutant: run.mutant.clone(),
     }
 }

@@ -1,6 +1,6 @@
-//! Lines of the ledger for restores out of the archives of runs.
+//! Rows of the ledger for restores out of the archives of runs.
 
-use super::table::{Cells, Line};
+use super::table::{Cell, Row};
 
 /// The heading of the table, and what it is about. Ledgers from before have none.
 const TITLE: &str = "
@@ -10,9 +10,6 @@ Each line is a run whose cluster archived everything. Random moments were restor
 faults went on and after them, and all keys compared with what had been there.
 
 ";
-
-const HEADS: [&str; 6] =
-    ["date", "commit", "seed", "moments restored", "keys compared", "failed or different"];
 
 /// The restores of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,26 +28,17 @@ pub struct Restored {
     pub broken: u64,
 }
 
-impl Line for Restored {
+impl Row for Restored {
     const TITLE: &str = TITLE;
-    const HEADS: &[&str] = &HEADS;
 
-    fn cells(&self) -> Vec<String> {
-        let numbers = [self.seed, self.moments, self.keys, self.broken];
-        [self.date.clone(), self.commit.clone()]
-            .into_iter()
-            .chain(numbers.map(|number| number.to_string()))
-            .collect()
-    }
-
-    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
-        Ok(Self {
-            date: cells.text(),
-            commit: cells.text(),
-            seed: cells.number()?,
-            moments: cells.number()?,
-            keys: cells.number()?,
-            broken: cells.number()?,
-        })
+    fn columns(&mut self) -> Vec<(&'static str, Cell<'_>)> {
+        vec![
+            ("date", Cell::Text(&mut self.date)),
+            ("commit", Cell::Text(&mut self.commit)),
+            ("seed", Cell::Number(&mut self.seed)),
+            ("moments restored", Cell::Number(&mut self.moments)),
+            ("keys compared", Cell::Number(&mut self.keys)),
+            ("failed or different", Cell::Number(&mut self.broken)),
+        ]
     }
 }

@@ -1,6 +1,6 @@
-//! Lines of the ledger for short runs in which bits flip.
+//! Rows of the ledger for short runs in which bits flip.
 
-use super::table::{Cells, Line, optional};
+use super::table::{Cell, Row};
 
 /// The heading of the table, and what it is about. Ledgers from before have none.
 const TITLE: &str = "
@@ -10,9 +10,6 @@ Each line is a short run in which bits flipped in the files of one or two of thr
 mended anything, unless `kvorum status` named a command.
 
 ";
-
-const HEADS: [&str; 8] =
-    ["date", "commit", "seed", "damaged nodes", "flipped", "what followed", "seconds until whole", "verdict"];
 
 /// A short run with flipped bits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,33 +32,19 @@ pub struct Rotten {
     pub broken: u64,
 }
 
-impl Line for Rotten {
+impl Row for Rotten {
     const TITLE: &str = TITLE;
-    const HEADS: &[&str] = &HEADS;
 
-    fn cells(&self) -> Vec<String> {
+    fn columns(&mut self) -> Vec<(&'static str, Cell<'_>)> {
         vec![
-            self.date.clone(),
-            self.commit.clone(),
-            self.seed.to_string(),
-            self.damaged.to_string(),
-            self.flipped.clone(),
-            self.followed.clone(),
-            optional(self.mended_after),
-            if self.broken == 0 { "held".to_owned() } else { format!("{} broken", self.broken) },
+            ("date", Cell::Text(&mut self.date)),
+            ("commit", Cell::Text(&mut self.commit)),
+            ("seed", Cell::Number(&mut self.seed)),
+            ("damaged nodes", Cell::Number(&mut self.damaged)),
+            ("flipped", Cell::Text(&mut self.flipped)),
+            ("what followed", Cell::Text(&mut self.followed)),
+            ("seconds until whole", Cell::OptionalNumber(&mut self.mended_after)),
+            ("verdict", Cell::Broken(&mut self.broken)),
         ]
-    }
-
-    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
-        Ok(Self {
-            date: cells.text(),
-            commit: cells.text(),
-            seed: cells.number()?,
-            damaged: cells.number()?,
-            flipped: cells.text(),
-            followed: cells.text(),
-            mended_after: cells.optional()?,
-            broken: super::verdict_count(&cells.text())?,
-        })
     }
 }

@@ -1,21 +1,6 @@
-//! Lines of the ledger for simulated clusters.
+//! Rows of the ledger for simulated clusters.
 
-use super::table::{Cells, Line};
-
-/// The heading of the table.
-const TITLE: &str = "\n## Simulated clusters\n\n";
-
-const HEADS: [&str; 9] = [
-    "date",
-    "commit",
-    "first seed",
-    "seeds",
-    "simulated seconds",
-    "steps of tasks",
-    "operations told",
-    "operations unknown",
-    "seeds with a broken promise",
-];
+use super::table::{Cell, Row};
 
 /// Many seeds of the simulation, one after the other.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,30 +25,20 @@ pub struct Simulated {
     pub broken: u64,
 }
 
-impl Line for Simulated {
-    const TITLE: &str = TITLE;
-    const HEADS: &[&str] = &HEADS;
+impl Row for Simulated {
+    const TITLE: &str = "\n## Simulated clusters\n\n";
 
-    fn cells(&self) -> Vec<String> {
-        let numbers =
-            [self.from, self.seeds, self.seconds, self.steps, self.operations, self.unknown, self.broken];
-        [self.date.clone(), self.commit.clone()]
-            .into_iter()
-            .chain(numbers.map(|number| number.to_string()))
-            .collect()
-    }
-
-    fn parse(cells: &mut Cells<'_>) -> Result<Self, String> {
-        Ok(Self {
-            date: cells.text(),
-            commit: cells.text(),
-            from: cells.number()?,
-            seeds: cells.number()?,
-            seconds: cells.number()?,
-            steps: cells.number()?,
-            operations: cells.number()?,
-            unknown: cells.number()?,
-            broken: cells.number()?,
-        })
+    fn columns(&mut self) -> Vec<(&'static str, Cell<'_>)> {
+        vec![
+            ("date", Cell::Text(&mut self.date)),
+            ("commit", Cell::Text(&mut self.commit)),
+            ("first seed", Cell::Number(&mut self.from)),
+            ("seeds", Cell::Number(&mut self.seeds)),
+            ("simulated seconds", Cell::Number(&mut self.seconds)),
+            ("steps of tasks", Cell::Number(&mut self.steps)),
+            ("operations told", Cell::Number(&mut self.operations)),
+            ("operations unknown", Cell::Number(&mut self.unknown)),
+            ("seeds with a broken promise", Cell::Number(&mut self.broken)),
+        ]
     }
 }

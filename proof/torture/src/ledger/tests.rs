@@ -4,6 +4,10 @@ use proptest::prelude::*;
 
 use super::*;
 
+fn faults(counts: &[(Kind, u64)]) -> [u64; KINDS.len()] {
+    KINDS.map(|(kind, _)| counts.iter().find(|(of, _)| *of == kind).map_or(0, |(_, count)| *count))
+}
+
 fn entry(seed: u64) -> Entry {
     Entry {
         date: "2026-01-31 12:00".to_owned(),
@@ -11,11 +15,12 @@ fn entry(seed: u64) -> Entry {
         nodes: 3,
         seed,
         seconds: 600,
-        faults: BTreeMap::from([(Kind::Kill, 41), (Kind::Clock, 2)]),
+        faults: faults(&[(Kind::Kill, 41), (Kind::Clock, 2)]),
         operations: 1_234_567,
         unknown: 89,
         problems: 0,
-        recovery: Some((410, 2_300)),
+        recovery_median: Some(410),
+        recovery_largest: Some(2_300),
         mutant: None,
     }
 }
@@ -144,10 +149,19 @@ fn runs_are_added_one_after_the_other() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ledger.md");
     append(&path, entry(1)).unwrap();
-    append(&path, Entry { problems: 2, recovery: Some((900, 5_000)), ..entry(2) }).unwrap();
+    append(
+        &path,
+        Entry { problems: 2, recovery_median: Some(900), recovery_largest: Some(5_000), ..entry(2) },
+    )
+    .unwrap();
     let mutant = Entry { mutant: Some("stale-read".to_owned()), problems: 7, ..entry(3) };
     append(&path, mutant.clone()).unwrap();
-    let missed = Entry { mutant: Some("lost-write".to_owned()), recovery: None, ..entry(4) };
+    let missed = Entry {
+        mutant: Some("lost-write".to_owned()),
+        recovery_median: None,
+        recovery_largest: None,
+        ..entry(4)
+    };
     let ledger = append(&path, missed).unwrap();
     assert_eq!(Ledger::load(&path).unwrap(), ledger);
     assert_eq!(ledger.entries[2], mutant);
@@ -186,10 +200,11 @@ proptest! {
     ) {
         let entry = |seed| Entry {
             problems: seed % 3,
-            recovery,
+            recovery_median: recovery.map(|(median, _)| median),
+            recovery_largest: recovery.map(|(_, largest)| largest),
             mutant: mutant.clone(),
             operations: small,
-            faults: BTreeMap::from([(Kind::BitFlip, small + 1)]),
+            faults: faults(&[(Kind::BitFlip, small + 1)]),
             ..entry(seed)
         };
         let clusters = |seed| Simulated { from: seed, seeds: small, ..simulated(7) };
@@ -249,4 +264,10 @@ fn a_run_that_would_damage_the_table_is_refused() {
         }
     }
     assert!(!path.exists());
+}
+
+#[test]
+fn the_ledger_of_the_repository_is_as_it_would_be_written() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(PATH);
+    assert!(!Ledger::load(&path).unwrap().entries.is_empty());
 }
