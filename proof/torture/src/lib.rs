@@ -13,6 +13,7 @@ pub mod fault;
 pub mod flip;
 pub mod history;
 pub mod ledger;
+pub mod options;
 pub mod record;
 pub mod report;
 pub mod restores;

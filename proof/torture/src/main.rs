@@ -9,12 +9,11 @@ use clap::{Args, Parser, Subcommand};
 use kvorum_rig::dice::Dice;
 use kvorum_torture::fault::Fault;
 use kvorum_torture::ledger;
+use kvorum_torture::options::{Options, SEEDS, random_seed};
 use kvorum_torture::rot::{Account, Series};
-use kvorum_torture::run::{Plan, Ran, judge, run};
+use kvorum_torture::run::{Ran, judge, run};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Seeds are drawn below it: short enough to be typed.
-const SEEDS: u64 = 1_000_000_000;
 /// A promise was broken, or a planted bug was not found.
 const BROKEN: u8 = 1;
 /// The run could not take place.
@@ -48,64 +47,17 @@ enum Command {
         other: PathBuf,
     },
     /// Flip bits in files of nodes, in many short runs, and see that nothing is lost
-    Rot(RotArgs),
+    Rot(Series),
     /// Show that builds with a planted bug are caught
     Mutants(MutantArgs),
     /// List all faults
     Faults,
 }
 
-#[derive(Args, Clone)]
-struct Common {
-    /// The kvorum binary
-    #[arg(long)]
-    binary: PathBuf,
-    /// The library that makes disks fail and clocks jump [default: none, such faults are skipped]
-    #[arg(long)]
-    preload: Option<PathBuf>,
-    /// Seconds during which faults go on
-    #[arg(long, default_value_t = 300)]
-    duration: u64,
-    /// Voters [default: 3 or 5, by the seed]
-    #[arg(long)]
-    nodes: Option<u64>,
-    /// Faults by name, separated by commas; a word such as `kill` takes all that begin with
-    /// it [default: all, or for each planted bug those that can show it]
-    #[arg(long, value_delimiter = ',')]
-    faults: Vec<String>,
-    /// In place of random faults for a duration: each one by itself so many times, with a recovery after each
-    #[arg(long, value_name = "TIMES")]
-    each: Option<usize>,
-    /// Disks say that they have synced and have not, so that a loss of power must break a promise
-    #[arg(long, conflicts_with = "ledger")]
-    lying_disks: bool,
-    /// Whether nodes ask who calls, and clients are users [default: by the seed]
-    #[arg(long)]
-    users: Option<bool>,
-    /// Whether all links speak TLS [default: by the seed]
-    #[arg(long)]
-    tls: Option<bool>,
-    /// Clients that read and write
-    #[arg(long, default_value_t = 12)]
-    clients: usize,
-    /// Mean milliseconds of a client's pause between calls
-    #[arg(long, default_value_t = 20)]
-    pause: u64,
-    /// Moments that are restored out of the cluster's archive, some of them while faults go on
-    #[arg(long, default_value_t = 10)]
-    restores: u64,
-    /// Where the folders of runs go [default: a new folder for temporary files]
-    #[arg(long)]
-    folder: Option<PathBuf>,
-    /// The commit of the server, for the report
-    #[arg(long, default_value = "unknown")]
-    commit: String,
-}
-
 #[derive(Args)]
 struct RunArgs {
     #[command(flatten)]
-    common: Common,
+    common: Options,
     /// The seed of all choices [default: a random one]
     #[arg(long)]
     seed: Option<u64>,
@@ -118,40 +70,9 @@ struct RunArgs {
 }
 
 #[derive(Args)]
-struct RotArgs {
-    /// The kvorum binary
-    #[arg(long)]
-    binary: PathBuf,
-    /// The seed of the first run; each other one has the next number [default: a random one]
-    #[arg(long)]
-    seed: Option<u64>,
-    /// Runs
-    #[arg(long, default_value_t = 20)]
-    runs: u64,
-    /// Seconds after which no run begins any more
-    #[arg(long)]
-    duration: Option<u64>,
-    /// On how many of three nodes bits flip, 1 or 2 [default: by the seed]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
-    damaged: Option<u8>,
-    /// Runs that go on at once
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
-    at_once: u16,
-    /// Add a line for each run to this ledger, and leave out those that it has of this commit
-    #[arg(long)]
-    ledger: Option<PathBuf>,
-    /// Where the folders of runs go that broke a promise [default: a new folder for temporary files]
-    #[arg(long)]
-    folder: Option<PathBuf>,
-    /// The commit of the server
-    #[arg(long, default_value = "unknown")]
-    commit: String,
-}
-
-#[derive(Args)]
 struct MutantArgs {
     #[command(flatten)]
-    common: Common,
+    common: Options,
     /// The planted bugs, by name
     #[arg(long, value_delimiter = ',', default_values_t = MUTANTS.map(|(name, _)| name.to_owned()))]
     only: Vec<String>,
@@ -204,12 +125,9 @@ async fn main() -> ExitCode {
 async fn carry_out(command: Command) -> Result<bool> {
     match command {
         Command::Run(args) => run_all(&args).await,
-        Command::Check { folder, ledger } => check(&folder, ledger.as_deref()).await,
-        Command::Merge { ledger, other } => {
-            ledger::merge(&ledger, &other)?;
-            Ok(true)
-        }
-        Command::Rot(args) => rot(args).await,
+        Command::Check { folder, ledger } => conclude(judge(&folder).await?, ledger.as_deref()),
+        Command::Merge { ledger, other } => ledger::merge(&ledger, &other).map(|_| true),
+        Command::Rot(series) => rot(&series).await,
         Command::Mutants(args) => hunt(&args).await,
         Command::Faults => {
             for fault in Fault::ALL {
@@ -244,28 +162,14 @@ async fn run_all(args: &RunArgs) -> Result<bool> {
     let mut seed = args.seed.unwrap_or_else(random_seed);
     let mut all_passed = true;
     for _ in 0..args.runs {
-        let ran = one(&args.common, seed, None).await?;
-        all_passed &= show(&ran);
-        note(args.ledger.as_deref(), ran)?;
+        all_passed &= conclude(one(&args.common, seed, None).await?, args.ledger.as_deref())?;
         seed = Dice::new(seed).next() % SEEDS;
     }
     Ok(all_passed)
 }
 
 /// Makes many short runs with flipped bits.
-async fn rot(args: RotArgs) -> Result<bool> {
-    let series = Series {
-        binary: args.binary,
-        commit: args.commit,
-        folder: args.folder.unwrap_or_else(temporary),
-        from: args.seed.unwrap_or_else(random_seed),
-        runs: args.runs,
-        damaged: args.damaged.map(usize::from),
-        at_once: args.at_once,
-        time: args.duration.map(Duration::from_secs),
-        ledger: args.ledger,
-        mutant: None,
-    };
+async fn rot(series: &Series) -> Result<bool> {
     let done = series.run(tell_rot).await?;
     let broken = done.iter().filter(|entry| entry.broken > 0).count();
     say(&ledger::rotten_table(&done));
@@ -277,16 +181,16 @@ async fn rot(args: RotArgs) -> Result<bool> {
 }
 
 /// Makes some of these runs with a planted bug.
-async fn rot_with(common: &Common, mutant: &str) -> Result<Vec<ledger::Rotten>> {
+async fn rot_with(common: &Options, mutant: &str) -> Result<Vec<ledger::Rotten>> {
     let series = Series {
         binary: common.binary.clone(),
         commit: common.commit.clone(),
-        folder: common.folder.clone().unwrap_or_else(temporary),
-        from: random_seed(),
+        folder: common.folder.clone(),
+        seed: random_seed(),
         runs: ROT_RUNS,
         damaged: Some(1),
         at_once: 3,
-        time: None,
+        duration: None,
         ledger: None,
         mutant: Some(mutant.to_owned()),
     };
@@ -302,18 +206,14 @@ fn tell_rot(entry: &ledger::Rotten, account: &Account) {
     }
 }
 
-async fn check(folder: &Path, ledger: Option<&Path>) -> Result<bool> {
-    let ran = judge(folder).await?;
-    let passed = show(&ran);
-    note(ledger, ran)?;
-    Ok(passed)
-}
-
-/// Adds a run to a ledger, if there is one.
-fn note(ledger: Option<&Path>, ran: Ran) -> Result<()> {
-    let Some(path) = ledger else { return Ok(()) };
-    ledger::append(path, ran.entry)?;
-    ran.restored.map_or(Ok(()), |restored| ledger::append_restored(path, restored).map(drop))
+/// Tells what a run gave, and adds it to a ledger if there is one. True if no promise was broken.
+fn conclude(ran: Ran, ledger: Option<&Path>) -> Result<bool> {
+    show(&ran);
+    if let Some(path) = ledger {
+        ledger::append(path, ran.entry)?;
+        ran.restored.map(|restored| ledger::append_restored(path, restored)).transpose()?;
+    }
+    Ok(ran.verdict.problems.is_empty())
 }
 
 /// Lets each planted bug loose until it is caught.
@@ -345,8 +245,7 @@ async fn hunt(args: &MutantArgs) -> Result<bool> {
             runs += 1;
             let ran = one(&common, random_seed(), Some(mutant)).await?;
             by = ran.verdict.problems.first().map(|problem| problem.check.clone());
-            show(&ran);
-            note(args.ledger.as_deref(), ran)?;
+            conclude(ran, args.ledger.as_deref())?;
         }
         all_caught &= by.is_some();
         let minutes = begun.elapsed().as_secs_f64() / 60.0;
@@ -359,64 +258,13 @@ async fn hunt(args: &MutantArgs) -> Result<bool> {
     Ok(all_caught)
 }
 
-async fn one(common: &Common, seed: u64, mutant: Option<&str>) -> Result<Ran> {
-    let root = match &common.folder {
-        Some(folder) => folder.clone(),
-        None => temporary(),
-    };
-    let folder = root.join(format!("{}{seed}", mutant.map(|name| format!("{name}-")).unwrap_or_default()));
-    let nodes = common.nodes.unwrap_or_else(|| if Dice::new(!seed).chance(30) { 5 } else { 3 });
-    let names = if common.faults.is_empty() { vec!["all".to_owned()] } else { common.faults.clone() };
-    let mut faults = Fault::select(&names)?;
-    // Apart from the draw of the nodes, which they must not follow.
-    let mut dice = Dice::new(!seed).fork();
-    let is_guarded = dice.chance(50);
-    let is_only = |name| matches!(faults.as_slice(), [fault] if fault.name == name);
-    let has_users = common.users.unwrap_or(is_guarded || is_only("take-right"));
-    let has_tls = common.tls.unwrap_or(is_guarded || is_only("replace-certificate"));
-    faults.retain(|fault| has_users || fault.name != "take-right");
-    faults.retain(|fault| has_tls || fault.name != "replace-certificate");
-    let mut command = format!(
-        "./torture.sh --seed {seed} --nodes {nodes} --duration {} --clients {} --pause {} --restores {} --users {has_users} --tls {has_tls} --faults {}",
-        common.duration,
-        common.clients,
-        common.pause,
-        common.restores,
-        names.join(",")
-    );
-    command.extend(common.each.map(|times| format!(" --each {times}")));
-    command.extend(common.lying_disks.then_some(" --lying-disks"));
-    warn(&format!("seed {seed}; repeat with: {command}"));
-    let plan = Plan {
-        binary: common.binary.clone(),
-        preload: common.preload.clone(),
-        folder,
-        nodes,
-        seed,
-        duration: Duration::from_secs(if common.each.is_some() { 0 } else { common.duration }),
-        each: common.each,
-        lying_disks: common.lying_disks,
-        faults,
-        has_users,
-        has_tls,
-        clients: common.clients,
-        pause: Duration::from_millis(common.pause),
-        restores: common.restores,
-        commit: common.commit.clone(),
-        date: ledger::date().context("cannot ask `date` for the date")?,
-        mutant: mutant.map(ToOwned::to_owned),
-        command,
-    };
+async fn one(common: &Options, seed: u64, mutant: Option<&str>) -> Result<Ran> {
+    let plan = common.plan(seed, mutant)?;
+    warn(&format!("seed {seed}; repeat with: {}", plan.facts.command));
     run(&plan).await
 }
 
-/// A folder for runs of this process.
-fn temporary() -> PathBuf {
-    std::env::temp_dir().join(format!("kvorum-torture-{}", std::process::id()))
-}
-
-/// Tells what a run gave; whether no promise was broken.
-fn show(ran: &Ran) -> bool {
+fn show(ran: &Ran) {
     let Ran { verdict, entry, page, skipped, .. } = ran;
     let faults = ledger::KINDS.iter().zip(entry.faults).filter(|(_, count)| *count > 0);
     let faults = faults.map(|((kind, _), count)| format!("{kind:?} {count}"));
@@ -450,12 +298,4 @@ fn show(ran: &Ran) -> bool {
         "seed {}: {} operations, {} unknown, {} s{recovery}: {verdict}",
         entry.seed, entry.operations, entry.unknown, entry.seconds
     ));
-    ran.verdict.problems.is_empty()
-}
-
-fn random_seed() -> u64 {
-    use std::hash::{BuildHasher as _, Hasher as _};
-    // The keys of the standard library's hashes come from the system's randomness.
-    let seed = std::hash::RandomState::new().build_hasher().finish();
-    seed % SEEDS
 }

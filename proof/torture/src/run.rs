@@ -15,17 +15,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::check;
 use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
-use crate::fault::{Fault, Nemesis};
-use crate::history::{History, Nanos, NodeState, Outcome};
+use crate::fault::Nemesis;
+use crate::history::{History, NodeState, Outcome};
 use crate::ledger::{Entry, KINDS, Restored};
+use crate::options::Plan;
 use crate::record::Clock;
 use crate::report::{self, Check, Problem, Run, Verdict};
 use crate::restores::{Restorer, Restores};
 use crate::timeline::{Kind, Mishap};
 use crate::workload::{Clients, Options};
 
-/// The variable that wakes a planted bug, in a build that has some.
-const MUTANT: &str = "KVORUM_MUTANT";
 /// How long the cluster may take to come to rest at the end.
 const REST_LIMIT: Duration = Duration::from_secs(90);
 /// Longer than any lease of the clients: what ends by itself has ended then.
@@ -36,67 +35,9 @@ const DESCRIPTORS: u64 = 1_024;
 const EARLY_RESTORES: u64 = 4;
 const EARLY_SECONDS: u64 = 15;
 
-/// The settings of a run.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    /// The server.
-    pub binary: PathBuf,
-    /// The library that makes disks fail and clocks jump, if it is there.
-    pub preload: Option<PathBuf>,
-    /// The folder for all of the run.
-    pub folder: PathBuf,
-    /// How many voters.
-    pub nodes: u64,
-    /// The seed of all choices.
-    pub seed: u64,
-    /// How long faults go on.
-    pub duration: Duration,
-    /// How often each fault is done by itself, in place of random ones.
-    pub each: Option<usize>,
-    /// True if disks say that they have synced and have not.
-    pub lying_disks: bool,
-    /// Which faults.
-    pub faults: Vec<Fault>,
-    /// True if nodes ask who calls.
-    pub has_users: bool,
-    /// True if all links speak TLS.
-    pub has_tls: bool,
-    /// Clients that read and write.
-    pub clients: usize,
-    /// The mean of a client's pause between calls.
-    pub pause: Duration,
-    /// How many moments are restored out of the archive.
-    pub restores: u64,
-    /// The commit of the server, for the report.
-    pub commit: String,
-    /// When the run begins, for the report.
-    pub date: String,
-    /// The planted bug that is to be awake.
-    pub mutant: Option<String>,
-    /// The command that repeats the run, for the report.
-    pub command: String,
-}
-
-impl Plan {
-    /// The facts about a run whose clients worked for so long.
-    fn facts(&self, worked: Nanos) -> Run {
-        Run {
-            commit: self.commit.clone(),
-            date: self.date.clone(),
-            nodes: self.nodes as usize,
-            seed: self.seed,
-            duration: worked,
-            command: self.command.clone(),
-            mutant: self.mutant.clone(),
-        }
-    }
-}
-
 /// A run that took place.
 #[derive(Debug)]
 pub struct Ran {
-    /// The facts about it.
-    pub run: Run,
     /// The verdict on it.
     pub verdict: Verdict,
     /// Its line in the ledger.
@@ -122,22 +63,25 @@ struct Story {
 ///
 /// # Errors
 /// When it could not take place. A broken promise is no error but a verdict.
-pub async fn run(plan: &Plan) -> Result<Ran> {
+pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     fs::create_dir_all(&plan.folder).with_context(|| format!("cannot create {}", plan.folder.display()))?;
     let begun = Instant::now();
     let mut cluster = Cluster::form(settings(plan, begun)?).await?;
     let clock = Clock::since(begun);
     let restorer = Arc::new(Restorer::of(&mut cluster, clock)?);
-    let mut dice = Dice::new(plan.seed);
+    let mut dice = Dice::new(plan.facts.seed);
     let (mut of_faults, of_clients, mut of_restores) = (dice.fork(), dice.fork(), dice.fork());
-    let Plan { clients, pause, has_users, .. } = *plan;
+    let (clients, pause) = (plan.options.clients, Duration::from_millis(plan.options.pause));
+    let has_users = plan.has_users;
     let options = Options { clients, pause, has_users, dialer: cluster.dialer(), ..Options::default() };
     let mut clients = Clients::start(cluster.endpoints().borrow().clone(), &options, clock, of_clients);
 
     let mut nemesis = Nemesis::new(plan.faults.clone(), clients.shared());
     let mut broken = Vec::new();
-    let early = (plan.restores / EARLY_RESTORES).min(plan.duration.as_secs() / EARLY_SECONDS);
-    let restoring = Arc::clone(&restorer).meanwhile(early, plan.duration, of_restores.fork());
+    // Nobody knows how long faults take one by one.
+    let seconds = if plan.options.each.is_some() { 0 } else { plan.options.duration };
+    let early = (plan.options.restores / EARLY_RESTORES).min(seconds / EARLY_SECONDS);
+    let restoring = Arc::clone(&restorer).meanwhile(early, Duration::from_secs(seconds), of_restores.fork());
     let restoring = tokio::spawn(restoring);
     let outcome =
         clients.follow(cluster.endpoints(), inflict(plan, &mut nemesis, &mut cluster, &mut of_faults)).await;
@@ -155,7 +99,7 @@ pub async fn run(plan: &Plan) -> Result<Ran> {
     let worked = clock.now();
     let ended = |error: tokio::task::JoinError| Restores::failed(format!("restoring ended early: {error:#}"));
     let mut made = restoring.await.unwrap_or_else(ended);
-    let has_rest = !states.is_empty() && plan.restores > 0;
+    let has_rest = !states.is_empty() && plan.options.restores > 0;
     if has_rest && let Err(error) = restorer.wait_for(revision, &mut cluster).await {
         broken.push(problem("restores", format!("{error:#}")));
     }
@@ -171,7 +115,7 @@ pub async fn run(plan: &Plan) -> Result<Ran> {
     );
     broken.extend(recorded.broken.iter().map(|text| problem("leases", text.clone())));
     if has_rest {
-        let left = plan.restores.saturating_sub(made.count());
+        let left = plan.options.restores.saturating_sub(made.count());
         // A clock that has jumped may name the same time twice.
         let has_times = nemesis.mishaps().iter().all(|mishap| mishap.kind != Kind::Clock);
         made.join(restorer.afterwards(left, revision, has_times, &mut of_restores).await);
@@ -180,7 +124,8 @@ pub async fn run(plan: &Plan) -> Result<Ran> {
 
     let history = History { restored: made.states, ..recorded.into_history(states) };
     history.save(&plan.folder)?;
-    let story = Story { run: plan.facts(worked), mishaps: nemesis.mishaps().to_vec(), broken };
+    let run = Run { duration: worked, ..plan.facts.clone() };
+    let story = Story { run, mishaps: nemesis.mishaps().to_vec(), broken };
     write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story)?)?;
     conclude(&plan.folder, story, history, nemesis.skipped()).await
 }
@@ -196,20 +141,20 @@ pub async fn judge(folder: &Path) -> Result<Ran> {
     conclude(folder, story, History::load(folder)?, Vec::new()).await
 }
 
-fn settings(plan: &Plan, begun: Instant) -> Result<Settings> {
+fn settings(plan: &Plan<'_>, begun: Instant) -> Result<Settings> {
     let archive = plan.folder.join("archive");
     let made = fs::create_dir_all(&archive).and_then(|()| archive.canonicalize());
     let archive = made.with_context(|| format!("cannot create {}", archive.display()))?;
-    let settings = Settings::new(&plan.binary, &plan.folder, plan.nodes);
+    let settings = Settings::new(&plan.options.binary, &plan.folder, plan.facts.nodes as u64);
     let mut settings = settings.short_log().with_archive(archive);
     if plan.has_users {
         settings = settings.with_users();
     }
     settings.has_tls = plan.has_tls;
-    settings.lying_disks = plan.lying_disks;
+    settings.lying_disks = plan.options.lying_disks;
     settings.begun = begun;
-    settings.seed = plan.seed;
-    settings.preload.clone_from(&plan.preload);
+    settings.seed = plan.facts.seed;
+    settings.preload.clone_from(&plan.options.preload);
     settings.descriptors = Some(DESCRIPTORS);
     match image_disks_work(&plan.folder) {
         Ok(()) => settings.image_bytes = Some(IMAGE_BYTES),
@@ -218,8 +163,7 @@ fn settings(plan: &Plan, begun: Instant) -> Result<Settings> {
     if settings.preload.is_none() {
         say("no disk fails and no clock jumps in this run: the library for it is missing");
     }
-    settings.environment.extend(plan.mutant.iter().map(|name| (MUTANT.to_owned(), name.clone())));
-    Ok(settings)
+    Ok(settings.with_mutant(plan.facts.mutant.as_deref()))
 }
 
 #[expect(clippy::print_stderr, reason = "a command tells people what it does")]
@@ -228,9 +172,15 @@ fn say(text: &str) {
 }
 
 /// Lets the faults of the plan happen.
-async fn inflict(plan: &Plan, nemesis: &mut Nemesis, cluster: &mut Cluster, dice: &mut Dice) -> Result<()> {
-    let Some(times) = plan.each else {
-        return nemesis.run(cluster, Instant::now() + plan.duration, dice).await;
+async fn inflict(
+    plan: &Plan<'_>,
+    nemesis: &mut Nemesis,
+    cluster: &mut Cluster,
+    dice: &mut Dice,
+) -> Result<()> {
+    let until = Instant::now() + Duration::from_secs(plan.options.duration);
+    let Some(times) = plan.options.each else {
+        return nemesis.run(cluster, until, dice).await;
     };
     for fault in plan.faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, times)) {
         nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
@@ -276,12 +226,12 @@ async fn conclude(
     let restored = restored_of(&run, &history, &verdict);
     let page = folder.join("report.html");
     write(&page, report::page(&run, &history, &mishaps, &verdict).as_bytes())?;
-    Ok(Ran { run, verdict, entry, restored, page, skipped })
+    Ok(Ran { verdict, entry, restored, page, skipped })
 }
 
 fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {
     let problems_of = |checker: &str| found.counted(&format!("{checker}.problems"));
-    let mut checks: Vec<_> = found
+    let checks = found
         .counts
         .iter()
         .filter_map(|(name, count)| Some((name.split_once('.')?, *count)))
@@ -293,7 +243,6 @@ fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {
             problems: problems_of(name),
         })
         .collect();
-    checks.sort_by(|one, other| (&one.name, &one.unit).cmp(&(&other.name, &other.unit)));
     problems.extend(found.problems.into_iter().map(|found| Problem {
         check: format!("{}/{}", found.check, found.kind),
         text: found.text,

@@ -118,6 +118,13 @@ impl Settings {
         self.option("bcrypt-cost", &4)
     }
 
+    /// Nodes in which a planted bug is awake, if one is named and their build has it.
+    #[must_use]
+    pub fn with_mutant(mut self, name: Option<&str>) -> Self {
+        self.environment.extend(name.map(|name| ("KVORUM_MUTANT".to_owned(), name.to_owned())));
+        self
+    }
+
     pub(crate) fn secret(&self) -> Option<String> {
         self.has_users.then(|| SECRET.to_owned())
     }

@@ -13,8 +13,8 @@ mod series;
 mod unreadable;
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Result;
 use kvorum_rig::dice::Dice;
@@ -30,27 +30,8 @@ use crate::record::Clock;
 use crate::restores::Restorer;
 use crate::workload::{Clients, Options, Weights};
 
-/// The variable that wakes a planted bug.
-const MUTANT: &str = "KVORUM_MUTANT";
 /// Problems of a run that are told.
 const TOLD: usize = 12;
-
-/// The choices for a run.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    /// The server.
-    pub binary: PathBuf,
-    /// A folder that the run has for itself.
-    pub folder: PathBuf,
-    /// The seed of all choices.
-    pub seed: u64,
-    /// On how many nodes bits flip: 1 or 2 of 3.
-    pub damaged: usize,
-    /// Ports that the run has for itself.
-    pub ports: Range<u16>,
-    /// The planted bug that is to be awake.
-    pub mutant: Option<String>,
-}
 
 /// The account of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,16 +46,15 @@ pub struct Account {
     pub mended_after: Option<u64>,
 }
 
-/// Carries a run out.
+/// Carries a run out in which bits flip on so many nodes: 1 or 2 of 3.
 ///
 /// # Errors
 /// When no cluster came to be. All that goes wrong later is in the account.
-pub async fn run(plan: &Plan) -> Result<Account> {
-    let begun = Instant::now();
-    let mut cluster = Cluster::form(settings(plan, begun)).await?;
-    let clock = Clock::since(begun);
+async fn run(settings: Settings, damaged: usize) -> Result<Account> {
+    let (script, mut dice) = draw(settings.seed, damaged);
+    let (folder, clock) = (settings.folder.clone(), Clock::since(settings.begun));
+    let mut cluster = Cluster::form(settings).await?;
     let maker = Restorer::of(&mut cluster, clock)?;
-    let (script, mut dice) = draw(plan.seed, plan.damaged);
     let endpoints = cluster.endpoints();
     let nodes = endpoints.borrow().clone();
     let mut clients = Clients::start(nodes, &options(), clock, dice.fork());
@@ -108,11 +88,11 @@ pub async fn run(plan: &Plan) -> Result<Account> {
             let (states, past): (Vec<_>, Vec<_>) = states.into_iter().unzip();
             restored.extend(past);
             let history = History { restored, ..recorded.into_history(states) };
-            account.broken.extend(judge(history, &plan.folder, check::check).await);
+            account.broken.extend(judge(history, &folder, check::check).await);
         }
         Rest::Recovered(state) => {
             let history = recorded.into_history(vec![state]);
-            account.broken.extend(judge(history, &plan.folder, check::check_holdings).await);
+            account.broken.extend(judge(history, &folder, check::check_holdings).await);
         }
         // Without the nodes' final states there is nothing to judge.
         Rest::Broken => {}
@@ -140,8 +120,9 @@ async fn judge(history: History, folder: &Path, check: fn(&History) -> Verdict) 
 }
 
 /// Nodes that compare and read their data often, and send snapshots soon.
-fn settings(plan: &Plan, begun: Instant) -> Settings {
-    let mut settings = Settings::new(&plan.binary, &plan.folder, 3)
+fn settings(series: &Series, folder: &Path, seed: u64, ports: Range<u16>) -> Settings {
+    let settings = Settings::new(&series.binary, folder, 3)
+        .with_mutant(series.mutant.as_deref())
         .option("snapshot-log-entries", &100)
         .option("log-entries-to-keep", &20)
         .option("write-buffer-bytes", &"1MiB")
@@ -149,12 +130,7 @@ fn settings(plan: &Plan, begun: Instant) -> Settings {
         .option("disk-reserve-bytes", &0)
         .option("compare-interval-ms", &1_000)
         .option("scrub-interval-seconds", &3);
-    settings.ports = plan.ports.clone();
-    settings.begun = begun;
-    settings.seed = plan.seed;
-    settings.is_supervised = true;
-    settings.environment.extend(plan.mutant.iter().map(|name| (MUTANT.to_owned(), name.clone())));
-    settings
+    Settings { ports, seed, is_supervised: true, ..settings }
 }
 
 /// Few clients: what counts is that some write all the time, and not how many.

@@ -5,40 +5,52 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
+use clap::Args;
 use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 
-use super::{Account, Plan, clear, draw, run};
+use super::{Account, clear, draw, run, settings};
 use crate::ledger::{self, Ledger, Rotten};
+use crate::options::{random_seed, temporary};
 
 /// Ports of all runs, apart from those of other tests.
 const PORTS: Range<u16> = 20_000..27_000;
 
 /// The choices for a series.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Args)]
 pub struct Series {
-    /// The server.
+    /// The kvorum binary
+    #[arg(long)]
     pub binary: PathBuf,
-    /// Its commit.
-    pub commit: String,
-    /// The folder of all runs. Only those stay there in which a promise was broken.
-    pub folder: PathBuf,
-    /// The first seed.
-    pub from: u64,
-    /// How many seeds.
+    /// The seed of the first run; each other one has the next number [default: a random one]
+    #[arg(long, default_value_t = random_seed(), hide_default_value = true)]
+    pub seed: u64,
+    /// Runs
+    #[arg(long, default_value_t = 20)]
     pub runs: u64,
-    /// On how many nodes bits flip; `None` if the seed says so.
-    pub damaged: Option<usize>,
-    /// How many runs go on at once.
+    /// Seconds after which no run begins any more
+    #[arg(long)]
+    pub duration: Option<u64>,
+    /// On how many of three nodes bits flip, 1 or 2 [default: by the seed]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+    pub damaged: Option<u8>,
+    /// Runs that go on at once
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     pub at_once: u16,
-    /// After this time no run begins any more.
-    pub time: Option<Duration>,
-    /// The list of what is done, and gets what will be.
+    /// Add a line for each run to this ledger, and leave out those that it has of this commit
+    #[arg(long)]
     pub ledger: Option<PathBuf>,
+    /// Where the folders of runs go that broke a promise [default: a new folder for temporary files]
+    #[arg(long, default_value_os_t = temporary(), hide_default_value = true)]
+    pub folder: PathBuf,
+    /// The commit of the server
+    #[arg(long, default_value = "unknown")]
+    pub commit: String,
     /// The planted bug that is to be awake. Seeds that can't show it are passed over.
+    #[arg(skip)]
     pub mutant: Option<String>,
 }
 
@@ -61,7 +73,7 @@ impl Series {
         let can_show = |seed: &u64| {
             self.mutant.as_ref().is_none_or(|it| draw(*seed, self.damaged(*seed)).0.can_show(it))
         };
-        let seeds: Vec<_> = (self.from..u64::MAX).filter(can_show).take(self.runs as usize).collect();
+        let seeds: Vec<_> = (self.seed..u64::MAX).filter(can_show).take(self.runs as usize).collect();
         let seeds =
             seeds.into_iter().rev().filter(|seed| !known.contains(&(*seed, self.damaged(*seed) as u64)));
         let progress = Mutex::new(Progress { seeds: seeds.collect(), done: Vec::new() });
@@ -73,7 +85,7 @@ impl Series {
 
     fn damaged(&self, seed: u64) -> usize {
         // Two of seven, as the table of promises asks for.
-        self.damaged.unwrap_or(if seed % 7 < 5 { 1 } else { 2 })
+        self.damaged.map_or(if seed % 7 < 5 { 1 } else { 2 }, usize::from)
     }
 
     /// Makes one run after the other, beside others with ports and folders of their own.
@@ -86,33 +98,26 @@ impl Series {
     ) -> Result<()> {
         let share = (PORTS.end - PORTS.start) / self.at_once.max(1);
         let first = PORTS.start + lane * share;
-        while self.time.is_none_or(|time| begun.elapsed() < time) {
+        while self.duration.is_none_or(|seconds| begun.elapsed().as_secs() < seconds) {
             let Some(seed) = progress.lock().await.seeds.pop() else { break };
-            let plan = Plan {
-                binary: self.binary.clone(),
-                folder: self.folder.join(seed.to_string()),
-                seed,
-                damaged: self.damaged(seed),
-                ports: first..first + share,
-                mutant: self.mutant.clone(),
-            };
-            clear(&plan.folder)?;
+            let (folder, damaged) = (self.folder.join(seed.to_string()), self.damaged(seed));
+            clear(&folder)?;
             let date = ledger::date().context("asking `date` for the date")?;
-            let account = run(&plan).await?;
+            let account = run(settings(self, &folder, seed, first..first + share), damaged).await?;
             let entry = Rotten {
                 date,
                 commit: self.commit.clone(),
                 seed,
-                damaged: plan.damaged as u64,
+                damaged: damaged as u64,
                 flipped: account.flipped.join("; "),
                 followed: account.followed.join("; "),
                 mended_after: account.mended_after,
                 broken: account.broken.len() as u64,
             };
             if account.broken.is_empty() {
-                clear(&plan.folder)?;
+                clear(&folder)?;
             } else {
-                let path = plan.folder.join("broken.txt");
+                let path = folder.join("broken.txt");
                 let text = [&account.flipped[..], &account.followed, &account.broken].concat().join("\n\n");
                 fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
             }
