@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, read_records};
+use crate::cluster::{Cluster, clean_command, end_of_log, read_records};
 use crate::history::{Moment, Nanos, Record, RestoredState};
 use crate::record::Clock;
 
@@ -114,17 +114,17 @@ impl Restorer {
     /// # Errors
     /// When there are no ports left.
     pub fn of(cluster: &mut Cluster, clock: Clock) -> Result<Self> {
-        let archive = cluster.settings().archive.clone().unwrap_or_default();
-        let root = cluster.settings().folder.clone();
+        let archive = cluster.settings.archive.clone().unwrap_or_default();
+        let root = cluster.settings.folder.clone();
         let root = root.canonicalize().with_context(|| format!("finding {}", root.display()))?;
         let mut lanes = Vec::new();
         for number in 1..=LANES {
             let folder = root.join(format!("restored-{number}"));
             lanes.push(Lane { folder, address: cluster.spare_address()? });
         }
-        let secret = cluster.settings().secret();
+        let secret = cluster.settings.secret();
         let http = Pool::new(secret.clone(), &Dialer::default());
-        let binary = cluster.settings().binary.clone();
+        let binary = cluster.settings.binary.clone();
         Ok(Self { binary, archive, secret, http, clock, lanes })
     }
 
@@ -272,7 +272,7 @@ impl Restorer {
         // It may have ended by itself, which was seen then.
         let _ = node.kill().await;
         noted.context("noting a process's id")?;
-        read.map_err(|error| anyhow!("{error:#}; the end of its log:\n{}", end_of(&lane.log())))
+        read.map_err(|error| anyhow!("{error:#}; {}", end_of_log(&lane.log())))
     }
 
     async fn read(&self, node: &mut Child, address: &str, revision: i64) -> Result<BTreeMap<String, Record>> {
@@ -361,13 +361,8 @@ fn is_promised(wish: Wish, windows: &[Window]) -> bool {
 
 /// The binary, without anything that the caller's environment would tell it.
 pub(crate) fn command(binary: &Path) -> Command {
-    let mut command = Command::new(binary);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("KVORUM_") || name == "RUST_LOG" {
-            command.env_remove(name);
-        }
-    }
-    command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
+    let mut command = Command::from(clean_command(binary));
+    command.kill_on_drop(true);
     command
 }
 
@@ -377,14 +372,6 @@ pub(crate) async fn run(mut command: Command) -> Result<Output> {
         Ok(output) => output.context("running the server's binary"),
         Err(_) => bail!("it did not end within {LIMIT:?}"),
     }
-}
-
-/// The last lines of a log.
-fn end_of(log: &Path) -> String {
-    let log = std::fs::read(log).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<_> = log.lines().collect();
-    lines.iter().skip(lines.len().saturating_sub(12)).copied().collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

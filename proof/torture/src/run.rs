@@ -107,12 +107,7 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
         broken.push(problem("nodes", format!("the nodes could not be stopped: {error:#}")));
     }
     cluster.search_logs();
-    broken.extend(
-        cluster
-            .problems()
-            .iter()
-            .map(|found| problem("nodes", format!("node {}: {}", found.node, found.what))),
-    );
+    broken.extend(cluster.problems.drain(..).map(|text| problem("nodes", text)));
     broken.extend(recorded.broken.iter().map(|text| problem("leases", text.clone())));
     if has_rest {
         let left = plan.options.restores.saturating_sub(made.count());
@@ -186,7 +181,7 @@ async fn inflict(
         nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
         say(&format!("{}: recovered", fault.name));
     }
-    say(&format!("ends that faults allowed: {:?}", cluster.allowed_ends()));
+    say(&format!("ends that faults allowed: {:?}", cluster.allowed_ends));
     Ok(())
 }
 

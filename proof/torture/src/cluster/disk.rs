@@ -121,7 +121,7 @@ impl Disk {
     /// Empties it for good.
     pub fn discard(&mut self) -> Result<()> {
         self.unmount()?;
-        remove_folder(&self.folder)?;
+        fs::remove_dir_all(&self.folder).with_context(|| format!("removing {}", self.folder.display()))?;
         let Some(image) = self.image.take() else { return Ok(()) };
         fs::remove_file(&image).with_context(|| format!("removing {}", image.display()))
     }
@@ -152,7 +152,7 @@ impl Drop for Disk {
 /// Tries whether file systems in image files work here, in a folder that is there; the
 /// error says why not.
 pub fn image_disks_work(folder: &Path) -> Result<()> {
-    ensure!(system::is_root(), "mounting needs root");
+    ensure!(rustix::process::geteuid().is_root(), "mounting needs root");
     let trial = folder.join("trial");
     let mut disk = Disk::create(&trial, Some(16 << 20))?;
     let written = disk.folder.join("written");

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use kvorum_rig::http::Pool;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{Cluster, TICK};
 use crate::history::{NodeId, NodeState, Record};
+use crate::workload::record_of;
 
 /// How long one page may take.
 const PAGE_LIMIT: Duration = Duration::from_secs(10);
@@ -16,21 +18,9 @@ const PAGE_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Deserialize)]
 struct Page {
     revision: i64,
-    items: Vec<Item>,
+    items: Vec<Value>,
     more: bool,
     cursor: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Item {
-    /// Absent if it is not text, which no client of a run writes.
-    key: Option<String>,
-    value: Option<String>,
-    create_revision: i64,
-    mod_revision: i64,
-    version: i64,
-    #[serde(default)]
-    lease: i64,
 }
 
 impl Cluster {
@@ -95,17 +85,10 @@ pub(crate) async fn read_records(
             return Ok(None);
         }
         for item in page.items {
-            let (Some(key), Some(value)) = (item.key, item.value) else {
-                bail!("a key or a value is not text");
-            };
-            let record = Record {
-                value,
-                create_revision: item.create_revision,
-                mod_revision: item.mod_revision,
-                version: item.version,
-                lease: item.lease,
-            };
-            ensure!(records.insert(key.clone(), record).is_none(), "{key} is listed twice");
+            // No client of a run writes anything but text.
+            let key = item.get("key").and_then(Value::as_str);
+            let (key, record) = key.zip(record_of(&item)).context("a key or a value is not text")?;
+            ensure!(records.insert(key.to_owned(), record).is_none(), "{key} is listed twice");
         }
         match page.cursor {
             Some(next) if page.more => more = format!("&cursor={next}"),

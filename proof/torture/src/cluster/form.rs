@@ -18,7 +18,7 @@ use super::ports::Ports;
 use super::settings::Settings;
 use super::{Cluster, TICK, disk};
 use crate::history::{NodeId, keys};
-use crate::workload::User;
+use crate::workload::{User, range_of};
 
 /// How long the whole formation may take, and each wait in it.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ impl Cluster {
             endpoints: watch::Sender::new(Vec::new()),
             replacements: Vec::new(),
             problems: Vec::new(),
-            ends: Vec::new(),
+            allowed_ends: Vec::new(),
             panicked: BTreeSet::new(),
             settings,
         };
@@ -64,7 +64,7 @@ impl Cluster {
         cluster.publish();
         match cluster.problems.first() {
             None => Ok(cluster),
-            Some(problem) => bail!("node {}: {}", problem.node, problem.what),
+            Some(problem) => bail!("{problem}"),
         }
     }
 
@@ -75,7 +75,7 @@ impl Cluster {
         self.next_id += 1;
         let mut node = Node::new(id, &self.settings, &mut self.ports, &self.links)?;
         if let Some(certificates) = &self.certificates {
-            node.add_flags(certificates.introduce(id)?);
+            node.settings.options.extend(certificates.introduce(id)?);
         }
         self.nodes.insert(id, node);
         Ok(id)
@@ -95,14 +95,8 @@ impl Cluster {
         self.demand(first, "/init", "[]".to_owned()).await?;
         for node in nodes {
             // On a busy machine it may be too slow for the leader's question who it is.
-            let end = Instant::now() + LIMIT;
-            let body = json!([node.id, node.advertised()]).to_string();
-            while let Err(error) = self.demand(first, "/add-learner", body.clone()).await {
-                if Instant::now() > end {
-                    return Err(error);
-                }
-                tokio::time::sleep(TICK).await;
-            }
+            self.insist(first, "/add-learner", json!([node.id, node.advertised()]).to_string(), |_| false)
+                .await?;
         }
         self.demand(first, "/change-membership", json!(self.ids()).to_string()).await
     }
@@ -119,34 +113,31 @@ impl Cluster {
         calls.push(("role/add", json!({ "name": worker })));
         for prefix in keys::ALL {
             let (key, range_end) = range_of(prefix);
+            let (key, range_end) = (STANDARD.encode(key), STANDARD.encode(range_end));
             let perm = json!({ "permType": "READWRITE", "key": key, "range_end": range_end });
             calls.push(("role/grant", json!({ "name": worker, "perm": perm })));
         }
         calls.push(("user/grant", json!({ "user": worker, "role": worker })));
         calls.push(("enable", json!({})));
         for (path, body) in calls {
-            self.insist(node, &format!("/v3/auth/{path}"), &body.to_string()).await?;
+            // An attempt before this one may have been carried out without our knowing.
+            let is_done = |refusal: &str| refusal.contains("already exists");
+            self.insist(node, &format!("/v3/auth/{path}"), body.to_string(), is_done).await?;
         }
         Ok(())
     }
 
-    /// Makes a call until it is carried out: on a busy machine there may be no leader for a moment.
-    async fn insist(&self, node: &Node, path: &str, body: &str) -> Result<()> {
+    /// Makes a call until it is carried out, or the refusal says that it `is_done`: on a busy machine there
+    /// may be no leader for a moment.
+    async fn insist(&self, node: &Node, path: &str, body: String, is_done: fn(&str) -> bool) -> Result<()> {
         let end = Instant::now() + LIMIT;
-        loop {
-            let seen = match self.http.post(node.direct(), path, body.to_owned(), LIMIT).await {
-                // An attempt before this one may have been carried out without our knowing.
-                Ok(answer) if answer.ok().is_ok() || answer.text().contains("already exists") => {
-                    return Ok(());
-                }
-                Ok(answer) => format!("{}: {}", answer.status, answer.text()),
-                Err(error) => error,
-            };
-            if Instant::now() >= end {
-                bail!("{path} was refused: {seen}");
-            }
+        while let Err(error) = self.demand(node, path, body.clone()).await
+            && !is_done(&error.to_string())
+        {
+            ensure!(Instant::now() < end, error);
             tokio::time::sleep(TICK).await;
         }
+        Ok(())
     }
 
     async fn demand(&self, node: &Node, path: &str, body: String) -> Result<()> {
@@ -154,13 +145,4 @@ impl Cluster {
         let accepted = answer.and_then(|answer| answer.ok());
         accepted.map_err(|error| anyhow!("{path} was refused: {error}"))
     }
-}
-
-/// The range of all keys that begin with `prefix`, as JSON has it.
-fn range_of(prefix: &str) -> (String, String) {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    (STANDARD.encode(prefix), STANDARD.encode(end))
 }

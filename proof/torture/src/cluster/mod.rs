@@ -29,15 +29,14 @@ use futures_util::future::join_all;
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::http::Pool;
 use kvorum_rig::links::{CLIENTS, Links};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub use self::control::{ArchiveTrouble, ControlFile, Counts, DiskFaults, Folders};
 pub(crate) use self::disk::remove_folder;
 pub use self::disk::{Disk, image_disks_work, unmount_leftovers};
 pub(crate) use self::dump::read_records;
-pub(crate) use self::node::kill_leftovers;
 pub use self::node::{Node, WhenFull};
+pub(crate) use self::node::{clean_command, end_of_log, kill_leftovers};
 pub use self::ports::Ports;
 pub(crate) use self::replace::Way;
 pub use self::settings::{IMAGE_BYTES, Settings};
@@ -66,33 +65,26 @@ pub struct Endpoint {
     pub grpc: String,
 }
 
-/// Something that a node did and must not do.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// When it was noticed.
-    pub at: Nanos,
-    /// The node.
-    pub node: NodeId,
-    /// The problem, with the end of the node's log.
-    pub what: String,
-}
-
 /// A cluster under torture. Dropping it kills all nodes and unmounts their disks.
 #[derive(Debug)]
 pub struct Cluster {
-    settings: Settings,
-    links: Links,
+    pub(crate) settings: Settings,
+    /// The links between the nodes, and between clients and nodes.
+    pub(crate) links: Links,
     nodes: BTreeMap<NodeId, Node>,
     retired: Vec<(NodeId, PathBuf)>,
-    http: Pool,
+    /// The harness's own way to the nodes.
+    pub(crate) http: Pool,
     /// `None` if nobody speaks TLS.
     certificates: Option<Certificates>,
     ports: Ports,
     next_id: NodeId,
     endpoints: watch::Sender<Vec<Endpoint>>,
     replacements: Vec<Replacement>,
-    problems: Vec<Problem>,
-    ends: Vec<(NodeId, String)>,
+    /// The acts of nodes that nothing allows, so far. Panics in logs are found by [`Self::search_logs`].
+    pub(crate) problems: Vec<String>,
+    /// Which nodes ended by themselves as a fault allowed, and why.
+    pub(crate) allowed_ends: Vec<(NodeId, String)>,
     panicked: BTreeSet<NodeId>,
 }
 
@@ -125,16 +117,6 @@ impl Cluster {
         self.ports.address()
     }
 
-    /// The links between the nodes, and between clients and nodes.
-    pub fn links(&self) -> &Links {
-        &self.links
-    }
-
-    /// The choices for the run.
-    pub fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
     /// Nanoseconds since the run began.
     pub fn now(&self) -> Nanos {
         self.settings.begun.elapsed().as_nanos() as Nanos
@@ -143,6 +125,11 @@ impl Cluster {
     /// The nodes that are there, members or about to become or to cease to be so.
     pub fn ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
+    }
+
+    /// The same nodes themselves.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values()
     }
 
     /// A node that is there.
@@ -159,40 +146,25 @@ impl Cluster {
         !self.replacements.is_empty()
     }
 
-    /// The things that nodes did although they must not, so far. Panics in logs are found
-    /// by [`Self::search_logs`].
-    pub fn problems(&self) -> &[Problem] {
-        &self.problems
-    }
-
-    /// Which nodes ended by themselves as a fault allowed, and why.
-    pub fn allowed_ends(&self) -> &[(NodeId, String)] {
-        &self.ends
-    }
-
     /// Looks after the cluster: notices what has ended, starts what is to run, carries on
     /// with changes of the members. To be called often.
     pub async fn tick(&mut self) -> Result<()> {
-        let mut news = Vec::new();
         for (id, node) in &mut self.nodes {
             match node.reap()? {
                 None | Some(End::Stopped | End::PortTaken) => {}
-                Some(End::Allowed(why)) => self.ends.push((*id, why)),
-                Some(End::Problem(what)) => news.push((*id, what)),
+                Some(End::Allowed(why)) => self.allowed_ends.push((*id, why)),
+                Some(End::Problem(what)) => self.problems.push(format!("node {id}: {what}")),
             }
             if node.wants_start() {
                 node.start()?;
             }
         }
-        for (id, what) in news {
-            self.add_problem(id, what);
-        }
+
         self.carry_on_replacing().await
     }
 
-    pub(crate) fn add_problem(&mut self, node: NodeId, what: String) {
-        let at = self.now();
-        self.problems.push(Problem { at, node, what });
+    pub(crate) fn add_problem(&mut self, node: NodeId, what: &str) {
+        self.problems.push(format!("node {node}: {what}"));
     }
 
     /// Looks after the cluster for a while.
@@ -255,12 +227,6 @@ impl Cluster {
         self.nodes.values_mut().try_for_each(Node::heal)
     }
 
-    /// Makes everything whole and waits as [`Self::settle`] does.
-    pub async fn recover(&mut self, limit: Duration) -> Result<()> {
-        self.heal()?;
-        self.settle(limit).await
-    }
-
     /// Waits until no member is being replaced and all have applied the log as far as it
     /// went when their leader was first seen.
     pub async fn settle(&mut self, limit: Duration) -> Result<()> {
@@ -274,30 +240,16 @@ impl Cluster {
         self.wait_for("all nodes follow one leader and have applied its log", limit, settled).await
     }
 
-    /// Asks a node for something that changes the cluster, in the background and once;
-    /// whether it succeeds is not promised. Gives false if there is no such node.
-    pub(crate) fn ask(&self, id: NodeId, path: &str, body: String, limit: Duration) -> bool {
-        let Some(node) = self.nodes.get(&id) else { return false };
-        let (http, address, path) = (self.http.clone(), node.direct().to_owned(), path.to_owned());
-        tokio::spawn(async move { http.post(&address, &path, body, limit).await });
-        true
-    }
-
-    /// Asks a node for something and waits for its answer, of which only an error is told.
-    pub(crate) async fn post(
+    /// Asks a node for something, past the proxies and once. Whether it succeeds is not told.
+    pub(crate) fn ask(
         &self,
-        id: NodeId,
+        node: &Node,
         path: &str,
         body: String,
         limit: Duration,
-    ) -> Result<(), String> {
-        let node = self.nodes.get(&id).ok_or("there is no such node")?;
-        self.http.post(node.direct(), path, body, limit).await?.ok()
-    }
-
-    /// The harness's own way to the nodes.
-    pub(crate) fn http(&self) -> &Pool {
-        &self.http
+    ) -> impl Future<Output = ()> + use<> {
+        let (http, address, path) = (self.http.clone(), node.direct().to_owned(), path.to_owned());
+        async move { drop(http.post(&address, &path, body, limit).await) }
     }
 
     /// Looks into all logs, those of removed nodes too, for panics; each node that had
@@ -310,7 +262,7 @@ impl Cluster {
             let mut lines = log.lines().skip_while(|line| !line.contains("panicked at")).take(3).peekable();
             if lines.peek().is_some() && self.panicked.insert(id) {
                 let quoted = lines.collect::<Vec<_>>().join("\n");
-                self.add_problem(id, format!("it panicked: {quoted}"));
+                self.add_problem(id, &format!("it panicked: {quoted}"));
             }
         }
     }
@@ -330,8 +282,8 @@ impl Cluster {
         let joining = |id: &NodeId| self.replacements.iter().any(|change| change.is_joining(*id));
         let list = self.nodes.values().filter(|node| !joining(&node.id)).map(|node| Endpoint {
             node: node.id,
-            http: node.http().to_owned(),
-            grpc: node.grpc().to_owned(),
+            http: node.doors.http.address().to_owned(),
+            grpc: node.doors.grpc.address().to_owned(),
         });
         self.endpoints.send_replace(list.collect());
     }

@@ -8,8 +8,10 @@ mod end;
 mod faults;
 
 use std::collections::BTreeMap;
+use std::ffi::{CStr, OsStr};
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -18,17 +20,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use kvorum_rig::links::Links;
 use kvorum_rig::proxy::address_of;
+use rustix::process::{Pid, Signal, kill_process};
 
 pub(crate) use self::end::End;
 pub use self::faults::WhenFull;
 use super::Endpoint;
-use super::control::{ControlFile, DiskFaults, Folders};
+use super::control::{ControlFile, DiskFaults};
 use super::disk::Disk;
 use super::doors::Doors;
 use super::layout;
 use super::ports::Ports;
 use super::settings::Settings;
-use super::system::{self, Journal, Signal};
+use super::system::{self, Journal};
 use crate::history::NodeId;
 
 /// How long a node may take to stop when it is told to.
@@ -39,6 +42,9 @@ const RESTART_PAUSE: Duration = Duration::from_millis(500);
 const MAX_FAILED_STARTS: u32 = 4;
 /// A node that ran for less than this has failed to start.
 const STARTED: Duration = Duration::from_secs(5);
+/// Lines of a log that are quoted with a problem.
+const QUOTED_LINES: usize = 12;
+
 /// A node under torture.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "facts about it that do not exclude one another")]
@@ -46,16 +52,12 @@ pub struct Node {
     /// Its id.
     pub id: NodeId,
     folder: PathBuf,
-    binary: PathBuf,
-    preload: Option<PathBuf>,
-    options: Vec<(String, String)>,
-    environment: Vec<(String, String)>,
-    archive: Option<PathBuf>,
-    descriptors: Option<u64>,
-    is_supervised: bool,
-    doors: Doors,
-    disk: Disk,
-    control: ControlFile,
+    /// Those of the cluster, with the flags that are its own.
+    pub(super) settings: Settings,
+    pub(super) doors: Doors,
+    pub(crate) disk: Disk,
+    /// The file that controls its disk and its clock.
+    pub(crate) control: ControlFile,
     process: Option<Child>,
     started: Instant,
     starts: u32,
@@ -71,12 +73,11 @@ pub struct Node {
     starts_when_full: bool,
     is_power_off: bool,
     clocks: BTreeMap<u64, i64>,
-    damage: Option<String>,
+    /// The damage to its files, if there was any.
+    pub(crate) damage: Option<String>,
     refusals: u32,
     unseen: Option<End>,
     is_wiped: bool,
-    /// The faults that its disk always has.
-    disk_nature: DiskFaults,
 }
 
 impl Node {
@@ -84,21 +85,14 @@ impl Node {
     pub(crate) fn new(id: NodeId, settings: &Settings, ports: &mut Ports, links: &Links) -> Result<Self> {
         let folder = settings.folder.join(format!("node-{id}"));
         fs::create_dir_all(&folder).with_context(|| format!("creating {}", folder.display()))?;
-        let what = || format!("finding {}", folder.display());
-        let folder = folder.canonicalize().with_context(what)?;
+        let folder = folder.canonicalize().with_context(|| format!("finding {}", folder.display()))?;
         let disk = Disk::create(&folder, settings.image_bytes)?;
         let control = ControlFile::create(&folder.join("control"), settings.seed.wrapping_add(id))?;
         control.set_address(address_of(id))?;
         let now = Instant::now();
         let node = Self {
             id,
-            binary: settings.binary.clone(),
-            preload: settings.preload.clone(),
-            options: settings.options.clone(),
-            environment: settings.environment.clone(),
-            archive: settings.archive.clone(),
-            descriptors: settings.descriptors,
-            is_supervised: settings.is_supervised,
+            settings: settings.clone(),
             doors: Doors::new(id, ports, links)?,
             folder,
             disk,
@@ -121,30 +115,14 @@ impl Node {
             refusals: 0,
             unseen: None,
             is_wiped: false,
-            disk_nature: nature(settings.lying_disks),
         };
         node.set_disk()?;
         Ok(node)
     }
 
-    /// Adds flags to those with which it is started.
-    pub(crate) fn add_flags(&mut self, flags: Vec<(String, String)>) {
-        self.options.extend(flags);
-    }
-
     /// The address at which other nodes are told to call it.
     pub fn advertised(&self) -> &str {
         self.doors.peers.address()
-    }
-
-    /// The address at which clients call its HTTP API.
-    pub fn http(&self) -> &str {
-        self.doors.http.address()
-    }
-
-    /// The address at which clients of etcd call it.
-    pub fn grpc(&self) -> &str {
-        self.doors.grpc.address()
     }
 
     /// The address at which the harness calls it, past the proxies.
@@ -158,16 +136,6 @@ impl Node {
         Endpoint { node: self.id, http, grpc }
     }
 
-    /// Its disk.
-    pub fn disk(&self) -> &Disk {
-        &self.disk
-    }
-
-    /// The file that controls its disk and its clock.
-    pub fn control(&self) -> &ControlFile {
-        &self.control
-    }
-
     /// True if its process is there, perhaps standing still.
     pub fn is_running(&self) -> bool {
         self.process.is_some()
@@ -176,11 +144,6 @@ impl Node {
     /// True if it runs and nothing that was done to it keeps it from answering.
     pub fn is_responsive(&self) -> bool {
         self.is_running() && self.still == 0 && self.stopping.is_none()
-    }
-
-    /// The damage to its files, if there was any.
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
     }
 
     /// True if it has ended because of that.
@@ -200,7 +163,7 @@ impl Node {
 
     /// True if it is to run and does not.
     pub(crate) fn wants_start(&self) -> bool {
-        let has_refused = self.has_refused_damage() && !self.is_supervised;
+        let has_refused = self.has_refused_damage() && !self.settings.is_supervised;
         let is_lost = self.is_wiped || self.is_given_up() || has_refused;
         let may_run = self.down == 0 && !is_lost;
         let ended_by_disk = self.met_disk_faults && !self.disk_faults.is_empty() && !self.starts_when_full;
@@ -212,35 +175,11 @@ impl Node {
         self.open_disk()?;
         self.starts += 1;
         self.note(&format!("start {}", self.starts))?;
-        let path = self.log_path();
-        let log = File::options().create(true).append(true).open(&path);
-        let log = log.with_context(|| format!("opening {}", path.display()))?;
-        let mut command = self.program();
-        command.arg("serve");
-        for (name, value) in self.flags() {
-            command.arg(format!("--{name}")).arg(value);
-        }
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("KVORUM_") || name == "RUST_LOG" {
-                command.env_remove(name);
-            }
-        }
-        if let Some(preload) = &self.preload {
-            command.env("LD_PRELOAD", preload);
-            command.env(name_of(layout::ENV_CONTROL), self.folder.join("control"));
-            command.env(name_of(layout::ENV_DATA), self.disk.data());
-            if let Some(archive) = &self.archive {
-                command.env(name_of(layout::ENV_ARCHIVE), archive);
-            }
-        }
-        command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        // A group of its own: an interrupt from the terminal is for the harness.
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        let child = command.spawn();
-        let child = child.with_context(|| format!("starting {}", self.binary.display()))?;
+        let child = self.command().stdout(Stdio::null()).stderr(self.open_log()?).spawn();
+        let child = child.with_context(|| format!("starting {}", self.settings.binary.display()))?;
         let pid = child.id().to_string();
         self.process = Some(child);
-        fs::write(self.pid_path(), pid).context("noting a process's id")?;
+        fs::write(self.folder.join("pid"), pid).context("noting a process's id")?;
         self.met_disk_faults = !self.disk_faults.is_empty() && self.met_disk_faults;
         self.started = Instant::now();
         self.still = 0;
@@ -250,29 +189,27 @@ impl Node {
     }
 
     /// The server, with as many descriptors as it may have and no way to get more.
-    fn program(&self) -> Command {
-        let Some(most) = self.descriptors else { return Command::new(&self.binary) };
-        let mut command = Command::new("prlimit");
-        command.arg(format!("--nofile={most}:{most}")).arg(&self.binary);
+    fn command(&self) -> Command {
+        let Settings { binary, descriptors, preload, archive, options, environment, .. } = &self.settings;
+        let mut command = clean_command(if descriptors.is_some() { Path::new("prlimit") } else { binary });
+        if let Some(most) = descriptors {
+            command.arg(format!("--nofile={most}:{most}")).arg(binary);
+        }
+        command.args(["serve", "--id", &self.id.to_string(), "--data-dir"]).arg(self.disk.data());
+        command.args(["--http-addr", &self.doors.inner_http, "--grpc-addr", &self.doors.inner_grpc]);
+        command.args(["--advertise-addr", self.advertised()]);
+        for (name, value) in options {
+            command.arg(format!("--{name}")).arg(value);
+        }
+        if let Some(preload) = preload {
+            let name = |name: &'static CStr| OsStr::from_bytes(name.to_bytes());
+            command.env("LD_PRELOAD", preload);
+            command.env(name(layout::ENV_CONTROL), self.folder.join("control"));
+            command.env(name(layout::ENV_DATA), self.disk.data());
+            command.envs(archive.iter().map(|archive| (name(layout::ENV_ARCHIVE), archive)));
+        }
+        command.envs(environment.iter().cloned());
         command
-    }
-
-    fn flags(&self) -> Vec<(String, String)> {
-        let own = [
-            ("id", self.id.to_string()),
-            ("data-dir", self.disk.data().to_string_lossy().into_owned()),
-            ("http-addr", self.doors.inner_http.clone()),
-            ("grpc-addr", self.doors.inner_grpc.clone()),
-            ("advertise-addr", self.advertised().to_owned()),
-        ];
-        own.map(|(name, value)| (name.to_owned(), value))
-            .into_iter()
-            .chain(self.options.iter().cloned())
-            .collect()
-    }
-
-    fn pid_path(&self) -> PathBuf {
-        self.folder.join("pid")
     }
 
     /// Holds it down from now on: `kill -9`.
@@ -295,7 +232,7 @@ impl Node {
     /// Holds it down from now on: it is told to stop.
     pub(crate) fn terminate(&mut self) -> Result<()> {
         self.down += 1;
-        self.tell(Signal::Terminate)?;
+        self.tell(Signal::TERM)?;
         if self.process.is_some() && self.stopping.is_none() {
             self.stopping = Some(Instant::now());
         }
@@ -311,7 +248,7 @@ impl Node {
     pub(crate) fn pause(&mut self) -> Result<()> {
         if self.process.is_some() {
             self.still += 1;
-            self.tell(Signal::Stop)?;
+            self.tell(Signal::STOP)?;
         }
         Ok(())
     }
@@ -320,7 +257,7 @@ impl Node {
     pub(crate) fn resume(&mut self) -> Result<()> {
         self.still = self.still.saturating_sub(1);
         if self.still == 0 {
-            self.tell(Signal::Continue)?;
+            self.tell(Signal::CONT)?;
         }
         Ok(())
     }
@@ -404,15 +341,23 @@ impl Node {
 
     /// Writes a line of the harness's own into its log.
     pub(crate) fn note(&self, line: &str) -> Result<()> {
+        let written = writeln!(self.open_log()?, "--- harness: {line}");
+        written.with_context(|| format!("writing to {}", self.log_path().display()))
+    }
+
+    fn open_log(&self) -> Result<File> {
         let path = self.log_path();
-        let file = File::options().create(true).append(true).open(&path);
-        let written = file.and_then(|mut file| writeln!(file, "--- harness: {line}"));
-        written.with_context(|| format!("writing to {}", path.display()))
+        File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .with_context(|| format!("opening {}", path.display()))
     }
 
     fn tell(&self, what: Signal) -> Result<()> {
         let Some(child) = &self.process else { return Ok(()) };
-        system::signal(child.id(), what).with_context(|| format!("telling node {}", self.id))
+        // It was not waited for yet, so that its id can't belong to another.
+        kill_process(Pid::from_child(child), what).with_context(|| format!("telling node {}", self.id))
     }
 
     fn end(&mut self) -> Result<()> {
@@ -439,17 +384,24 @@ impl Drop for Node {
     }
 }
 
-/// The faults that the disks of a run always have.
-fn nature(lies: bool) -> DiskFaults {
-    if lies {
-        DiskFaults { folders: Folders::all(), lies, ..DiskFaults::default() }
-    } else {
-        DiskFaults::default()
+/// A program without anything that the environment of the harness would tell a node, in a process group of
+/// its own: an interrupt from the terminal is for the harness.
+pub(crate) fn clean_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("KVORUM_") || name == "RUST_LOG" {
+            command.env_remove(name);
+        }
     }
+    command.process_group(0).stdin(Stdio::null());
+    command
 }
 
-fn name_of(name: &std::ffi::CStr) -> String {
-    name.to_string_lossy().into_owned()
+/// The last lines of a log, to be quoted with a problem.
+pub(crate) fn end_of_log(path: &Path) -> String {
+    let log = read_log(path);
+    let lines: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(QUOTED_LINES)).collect();
+    format!("the end of its log:\n{}", lines.join("\n"))
 }
 
 /// A log, whatever bytes it holds.

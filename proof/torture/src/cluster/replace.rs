@@ -49,6 +49,15 @@ impl Replacement {
     pub(super) fn is_joining(&self, id: NodeId) -> bool {
         self.new == id && self.retire_at.is_none()
     }
+
+    /// Notes how an attempt ended.
+    fn note(&mut self, attempt: Result<(), String>) {
+        match attempt {
+            Ok(()) => self.retire_at = Some(Instant::now() + self.linger),
+            Err(_) => self.next = Instant::now() + RETRY,
+        }
+        self.last_error = attempt.err().unwrap_or_else(|| "it is done".to_owned());
+    }
 }
 
 impl fmt::Display for Replacement {
@@ -88,17 +97,17 @@ impl Cluster {
         let now = Instant::now();
         let mut changes = std::mem::take(&mut self.replacements);
         for change in &mut changes {
-            if change.running.as_ref().is_some_and(JoinHandle::is_finished) {
-                self.note_attempt(change).await;
+            if let Some(running) = change.running.take_if(|running| running.is_finished()) {
+                change.note(running.await.unwrap_or_else(|error| Err(error.to_string())));
             }
             let is_due = change.retire_at.is_none() && change.running.is_none() && change.next <= now;
             if is_due {
                 change.running = self.attempt(change);
             }
         }
-        let is_over = |change: &Replacement| change.retire_at.is_some_and(|at| at <= now);
-        let (over, going_on): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_over);
-        self.replacements = going_on;
+        let over: Vec<_> =
+            changes.extract_if(.., |change| change.retire_at.is_some_and(|at| at <= now)).collect();
+        self.replacements = changes;
         for change in &over {
             if let Some(mut node) = self.nodes.remove(&change.old) {
                 self.retired.push((change.old, node.log_path()));
@@ -106,7 +115,7 @@ impl Cluster {
                 node.wipe()?;
                 // An end of its own shortly before is a problem all the same.
                 if let Some(super::End::Problem(what)) = node.reap()? {
-                    self.add_problem(change.old, what);
+                    self.add_problem(change.old, &what);
                 }
             }
         }
@@ -114,20 +123,6 @@ impl Cluster {
             self.publish();
         }
         Ok(())
-    }
-
-    async fn note_attempt(&self, change: &mut Replacement) {
-        let Some(running) = change.running.take() else { return };
-        match running.await.unwrap_or_else(|error| Err(error.to_string())) {
-            Ok(()) => {
-                change.retire_at = Some(Instant::now() + change.linger);
-                "it is done".clone_into(&mut change.last_error);
-            }
-            Err(error) => {
-                change.last_error = error;
-                change.next = Instant::now() + RETRY;
-            }
-        }
     }
 
     /// Tries once more, through one node after the other.

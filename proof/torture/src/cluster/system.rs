@@ -7,31 +7,6 @@ use std::os::fd::AsRawFd as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// A signal that a process is sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Signal {
-    /// Stop in an orderly way.
-    Terminate,
-    /// Stand still.
-    Stop,
-    /// Go on.
-    Continue,
-}
-
-/// Sends a signal to a process that was started here and not yet waited for, so that its
-/// id can't belong to another.
-#[expect(unsafe_code, reason = "the standard library sends no other signal than the one that kills")]
-pub(crate) fn signal(process: u32, signal: Signal) -> io::Result<()> {
-    let number = match signal {
-        Signal::Terminate => libc::SIGTERM,
-        Signal::Stop => libc::SIGSTOP,
-        Signal::Continue => libc::SIGCONT,
-    };
-    let process = libc::pid_t::try_from(process).map_err(io::Error::other)?;
-    // SAFETY: numbers only.
-    if unsafe { libc::kill(process, number) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
 /// The fate of a file system's journal when its power is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Journal {
@@ -69,11 +44,4 @@ pub(crate) fn most_files() -> usize {
 pub(crate) fn blocking<T>(act: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(act) } else { act() }
-}
-
-/// True if this process may mount file systems.
-#[expect(unsafe_code, reason = "the standard library does not tell the user's id")]
-pub(crate) fn is_root() -> bool {
-    // SAFETY: it has no arguments and always succeeds.
-    unsafe { libc::geteuid() == 0 }
 }

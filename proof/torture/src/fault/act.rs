@@ -185,9 +185,9 @@ impl Ongoing {
             Act::RevokeCertificates => cluster.revoke_former_certificates()?,
             Act::Begin(demand, seed) => self.look(cluster, shared, demand.clone(), Dice::new(*seed)),
             Act::Await => return Ok(self.hear().await),
-            Act::Lay { links, effect } => self.rules.push(cluster.links().lay(self.ids(links), *effect)),
-            Act::LiftAll => self.rules.drain(..).for_each(|rule| cluster.links().lift(rule)),
-            Act::Reset(links) => cluster.links().reset(self.ids(links)),
+            Act::Lay { links, effect } => self.rules.push(cluster.links.lay(self.ids(links), *effect)),
+            Act::LiftAll => self.rules.drain(..).for_each(|rule| cluster.links.lift(rule)),
+            Act::Reset(links) => cluster.links.reset(self.ids(links)),
             Act::BreakDisk(rank, faults) => self.break_disk(cluster, *rank, faults)?,
             Act::FillDisk(rank, left, when_full) => self.fill_disk(cluster, *rank, *left, *when_full)?,
             Act::MendDisks => self.mend_disks(cluster)?,
@@ -225,7 +225,7 @@ impl Ongoing {
     fn break_disk(&mut self, cluster: &mut Cluster, rank: Rank, faults: &DiskFaults) -> Result<()> {
         let Some(id) = self.id(rank) else { return Ok(()) };
         if let Some(node) = cluster.node_mut(id) {
-            let before = node.control().counts()?;
+            let before = node.control.counts()?;
             self.broken.push((id, node.begin_disk_faults(faults.clone())?, before));
         }
         Ok(())
@@ -243,7 +243,7 @@ impl Ongoing {
         let state = |node: &Node| if node.is_running() { "runs" } else { "has ended" };
         for (id, number, before) in self.broken.drain(..) {
             if let Some(node) = cluster.node_mut(id) {
-                let counts = node.control().counts()?;
+                let counts = node.control.counts()?;
                 self.notes.push(format!("node {id} {}, {}", state(node), counts.since(before)));
                 node.end_disk_faults(number)?;
             }
@@ -274,9 +274,10 @@ impl Ongoing {
         Ok(())
     }
 
-    fn ask(&mut self, cluster: &Cluster, rank: Rank, path: &str, body: String) {
-        if let Some(id) = self.id(rank) {
-            cluster.ask(id, path, body, CALL_LIMIT);
+    /// Asks a node for something in the background.
+    fn ask(&self, cluster: &Cluster, rank: Rank, path: &str, body: String) {
+        if let Some(node) = self.id(rank).and_then(|id| cluster.node(id)) {
+            tokio::spawn(cluster.ask(node, path, body, CALL_LIMIT));
         }
     }
 
@@ -333,7 +334,7 @@ impl Ongoing {
     async fn compare_log(&mut self, cluster: &mut Cluster, rank: Rank) -> Done {
         let waited = self.held_up.map(|since| since.elapsed()).unwrap_or_default();
         let Some((id, noted)) = self.id(rank).zip(self.noted_log) else { return Done::Yes };
-        let Some(node) = cluster.node(id).filter(|node| node.damage().is_some()) else { return Done::Yes };
+        let Some(node) = cluster.node(id).filter(|node| node.damage.is_some()) else { return Done::Yes };
         if node.has_refused_damage() {
             self.notes.push("it refused".to_owned());
             return Done::Yes;
@@ -346,7 +347,7 @@ impl Ongoing {
             }
             Err(error) if waited > START_LIMIT => {
                 let what = format!("with a damaged file, it neither serves nor ends: {error}");
-                cluster.add_problem(id, what);
+                cluster.add_problem(id, &what);
                 return Done::Yes;
             }
             Err(_) => return Done::NotYet,
@@ -355,8 +356,7 @@ impl Ongoing {
         if last < noted {
             let damage = self.notes.join("; ");
             cluster.add_problem(
-                id,
-                format!("it had applied its log to {noted}; after damage ({damage}) it runs with a log that ends at {last}"),
+                id, &format!("it had applied its log to {noted}; after damage ({damage}) it runs with a log that ends at {last}"),
             );
         }
         self.notes.push(format!("it runs with a log to {last}, {noted} were applied before"));

@@ -106,7 +106,7 @@ impl Nemesis {
     /// itself fails; [`Self::mishaps`] then tells what was done before.
     pub async fn run(&mut self, cluster: &mut Cluster, until: Instant, dice: &mut Dice) -> Result<()> {
         while Instant::now() < until && !self.faults.is_empty() {
-            let round = draw_round(&self.faults, cluster.settings().nodes as usize, &mut dice.fork());
+            let round = draw_round(&self.faults, cluster.settings.nodes as usize, &mut dice.fork());
             self.play(cluster, round, until).await?;
         }
         self.end(cluster).await
@@ -114,7 +114,7 @@ impl Nemesis {
 
     /// Does one fault, makes everything whole and waits until the cluster has recovered.
     pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<()> {
-        let plan = draw::plan(fault, cluster.settings().nodes as usize, dice);
+        let plan = draw::plan(fault, cluster.settings.nodes as usize, dice);
         let until = Instant::now() + plan.length() + RECOVERY_LIMIT;
         let round = Round { plans: vec![(Duration::ZERO, plan)], rest: Some(Duration::ZERO) };
         self.play(cluster, round, until).await?;
@@ -149,7 +149,7 @@ impl Nemesis {
     }
 
     async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<()> {
-        if !is_possible(&plan, cluster.settings()) {
+        if !is_possible(&plan, &cluster.settings) {
             *self.skipped.entry(plan.fault.name).or_default() += 1;
             return Ok(());
         }
@@ -200,7 +200,8 @@ impl Nemesis {
 
     async fn end(&mut self, cluster: &mut Cluster) -> Result<()> {
         self.finish(cluster).await?;
-        cluster.recover(RECOVERY_LIMIT).await
+        cluster.heal()?;
+        cluster.settle(RECOVERY_LIMIT).await
     }
 }
 

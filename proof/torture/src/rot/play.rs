@@ -127,7 +127,7 @@ impl Play {
         let Some(node) = self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)) else {
             return Ok(());
         };
-        let damage = flip(&node.disk().data(), hit.place, hit.seed, 1)?;
+        let damage = flip(&node.disk.data(), hit.place, hit.seed, 1)?;
         let damage = damage.unwrap_or_else(|| "nothing".to_owned());
         node.note(&format!("damaged {damage}"))?;
         node.set_damage(damage.clone());
@@ -213,8 +213,8 @@ impl Play {
             return String::new();
         };
         let id = node.id;
-        let path = self.cluster.settings().folder.join(format!("{}.backup", self.backups.len()));
-        let mut command = restores::command(&self.cluster.settings().binary);
+        let path = self.cluster.settings.folder.join(format!("{}.backup", self.backups.len()));
+        let mut command = restores::command(&self.cluster.settings.binary);
         command.args(["backup", "create"]).arg(&path).args(["--endpoints", node.direct()]);
         let made = restores::run(command).await;
         match made {
@@ -227,9 +227,9 @@ impl Play {
     }
 
     async fn snapshots(&self) {
-        for id in &self.cluster.ids() {
+        for node in self.cluster.nodes() {
             // A node that is down or damaged makes none.
-            let _ = self.cluster.post(*id, "/v1/snapshot", String::new(), CALL).await;
+            self.cluster.ask(node, "/v1/snapshot", String::new(), CALL).await;
         }
     }
 
@@ -277,9 +277,8 @@ impl Play {
 
     /// The words of `kvorum status` for people.
     async fn status(&self) -> String {
-        let nodes = self.cluster.ids();
-        let addresses = nodes.iter().filter_map(|id| Some(self.cluster.node(*id)?.direct()));
-        let mut command = restores::command(&self.cluster.settings().binary);
+        let addresses = self.cluster.nodes().map(Node::direct);
+        let mut command = restores::command(&self.cluster.settings.binary);
         command.args(["status", "--endpoints", &addresses.collect::<Vec<_>>().join(",")]);
         match restores::run(command).await {
             Ok(output) => [output.stdout, output.stderr]
@@ -293,9 +292,9 @@ impl Play {
     /// and can be read in full, now and as of an earlier revision.
     pub(super) async fn rest(&mut self) -> Rest {
         let begun = Instant::now();
-        let started = stop_all(&mut self.cluster).await.and_then(|()| self.cluster.heal());
+        let started = self.cluster.stop().await.and_then(|()| self.cluster.heal());
         let mut seen = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
-        while begun.elapsed() < MENDED && !self.is_given_up() && !self.is_stuck {
+        while begun.elapsed() < MENDED && !self.cluster.nodes().any(Node::is_given_up) && !self.is_stuck {
             match self.look().await {
                 Ok(states) => {
                     self.account.mended_after = Some(begun.elapsed().as_secs());
@@ -322,10 +321,6 @@ impl Play {
         Rest::Broken
     }
 
-    fn is_given_up(&self) -> bool {
-        self.cluster.ids().iter().filter_map(|id| self.cluster.node(*id)).any(Node::is_given_up)
-    }
-
     async fn look(&mut self) -> Result<Vec<(NodeState, RestoredState)>> {
         for (id, status) in self.cluster.statuses().await {
             if let Some(damage) = status.map_err(|error| anyhow!("node {id}: {error}"))?.damage {
@@ -346,7 +341,7 @@ impl Play {
         let revision = 2 + self.dice.below(state.revision.max(3) as usize - 2) as i64;
         let node = self.cluster.node(state.node).context("there is no such node")?;
         let at = format!("&revision={revision}");
-        let records = read_records(self.cluster.http(), node.direct(), &at, revision).await;
+        let records = read_records(&self.cluster.http, node.direct(), &at, revision).await;
         let records = records.with_context(|| format!("node {} at revision {revision}", state.node))?;
         let records =
             records.with_context(|| format!("node {} does not show revision {revision}", state.node))?;
@@ -363,8 +358,7 @@ impl Play {
 
     /// Damage must stay where it struck, also if it is mended elsewhere.
     fn look_for_spread(&mut self) {
-        let nodes = self.cluster.ids().into_iter().filter_map(|id| self.cluster.node(id));
-        for node in nodes.filter(|node| node.damage().is_none()) {
+        for node in self.cluster.nodes().filter(|node| node.damage.is_none()) {
             if let Some(line) = node.log().lines().find(|line| {
                 line.contains("this node's data is damaged (")
                     || line.contains("this node's data is damaged;")
@@ -383,20 +377,7 @@ impl Play {
         }
         self.cluster.search_logs();
         self.look_for_spread();
-        let problems = self.cluster.problems().iter();
-        let told = problems.map(|problem| format!("node {}: {}", problem.node, problem.what));
-        self.account.broken.extend(told);
+        self.account.broken.append(&mut self.cluster.problems);
         (self.account, self.backups)
     }
-}
-
-/// Stops all nodes in order.
-pub(super) async fn stop_all(cluster: &mut Cluster) -> Result<()> {
-    for id in cluster.ids() {
-        cluster.node_mut(id).map_or(Ok(()), Node::terminate)?;
-    }
-    while cluster.ids().iter().filter_map(|id| cluster.node(*id)).any(Node::is_running) {
-        cluster.tend(LOOK).await?;
-    }
-    Ok(())
 }

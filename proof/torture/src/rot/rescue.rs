@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde::Deserialize;
 
-use super::play::stop_all;
 use crate::cluster::{Cluster, read_records};
 use crate::history::NodeState;
 use crate::restores;
@@ -27,12 +26,12 @@ struct Report {
 
 /// Makes a new cluster of all folders together, and reads what its only node has.
 pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState> {
-    stop_all(cluster).await?;
-    let nodes: Vec<_> = cluster.ids().into_iter().filter_map(|id| cluster.node(id)).collect();
-    let mut command = restores::command(&cluster.settings().binary);
+    cluster.stop().await?;
+
+    let mut command = restores::command(&cluster.settings.binary);
     command.args(["recover", "--yes", "--json"]);
-    for node in &nodes {
-        command.arg("--data-dir").arg(node.disk().data());
+    for node in cluster.nodes() {
+        command.arg("--data-dir").arg(node.disk.data());
     }
     let output = restores::run(command).await?;
     let told = String::from_utf8_lossy(&output.stderr);
@@ -40,7 +39,7 @@ pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState> {
         anyhow!("`kvorum recover` ended with {}: {error}: {}", output.status, told.trim())
     })?;
     let is_chosen = |folder: &Path| folder == Path::new(&report.chosen);
-    let chosen = nodes.iter().find(|node| is_chosen(&node.disk().data())).map(|node| node.id);
+    let chosen = cluster.nodes().find(|node| is_chosen(&node.disk.data())).map(|node| node.id);
     let id =
         chosen.with_context(|| format!("`kvorum recover` chose {}, which is no node's", report.chosen))?;
     if let Some(node) = cluster.node_mut(id) {
@@ -51,7 +50,7 @@ pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState> {
     loop {
         cluster.tend(LOOK).await?;
         let node = cluster.node(id).context("there is no such node")?;
-        let read = read_records(cluster.http(), node.direct(), &at, report.bumped_revision).await;
+        let read = read_records(&cluster.http, node.direct(), &at, report.bumped_revision).await;
         match read {
             Ok(Some(records)) => {
                 let (applied_index, state_hash) = (0, String::new());

@@ -33,8 +33,8 @@ pub(super) async fn unreadable(cluster: &Cluster, operations: &[Operation]) -> S
 
 async fn is_readable(cluster: &Cluster, key: &str) -> bool {
     let path = format!("/v1/kv/{key}?consistency=local");
-    for node in cluster.ids().iter().filter_map(|id| cluster.node(*id)).filter(|node| node.is_responsive()) {
-        let answer = cluster.http().get(node.direct(), &path, LIMIT).await;
+    for node in cluster.nodes().filter(|node| node.is_responsive()) {
+        let answer = cluster.http.get(node.direct(), &path, LIMIT).await;
         if answer.is_ok_and(|answer| answer.status == 200) {
             return true;
         }

@@ -32,6 +32,8 @@ use tokio::task::JoinHandle;
 
 pub use self::crew::Crew;
 use self::network::Network;
+pub(crate) use self::over_grpc::range_of;
+pub(crate) use self::over_http::record_of;
 pub use self::rights::{Change, Changed, Host, entertain, wrongly_refused};
 pub use self::session::{Phase, Shared};
 pub use self::stock::stock;

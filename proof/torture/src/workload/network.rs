@@ -335,13 +335,13 @@ async fn ask_for(mut auth: AuthClient<Calls>, change: Change) -> Result<(), Stat
         Change::AddRole(name) => auth.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
         Change::DeleteRole(role) => auth.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop),
         Change::GrantKeys(name, prefix) => {
-            let (key, range_end) = over_grpc::keys(&prefix);
+            let (key, range_end) = over_grpc::range_of(&prefix);
             let perm_type = authpb::permission::Type::Readwrite.into();
             let perm = Some(authpb::Permission { perm_type, key, range_end });
             auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }).await.map(drop)
         }
         Change::RevokeKeys(role, prefix) => {
-            let (key, range_end) = over_grpc::keys(&prefix);
+            let (key, range_end) = over_grpc::range_of(&prefix);
             let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
             auth.role_revoke_permission(request).await.map(drop)
         }

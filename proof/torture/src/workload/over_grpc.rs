@@ -42,7 +42,7 @@ pub(super) fn channel(addr: &str, dialer: &Dialer) -> Result<Channel, tonic::tra
 }
 
 /// The range of all keys that begin with `prefix`.
-pub(super) fn keys(prefix: &str) -> (Bytes, Bytes) {
+pub(crate) fn range_of(prefix: &str) -> (Bytes, Bytes) {
     if prefix.is_empty() {
         return (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
     }

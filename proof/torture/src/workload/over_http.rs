@@ -224,7 +224,7 @@ fn step_result(step: &Step, told: &Value) -> Option<StepResult> {
     Some(match step {
         Step::Get { key } => match told.pointer("/get/items")?.as_array()?.as_slice() {
             [] => StepResult::Got(None),
-            [item] if item.get("key")?.as_str()? == key => StepResult::Got(Some(record(item)?)),
+            [item] if item.get("key")?.as_str()? == key => StepResult::Got(Some(record_of(item)?)),
             _ => return None,
         },
         Step::Put { .. } => told.get("put").map(|_| StepResult::Put)?,
@@ -233,7 +233,7 @@ fn step_result(step: &Step, told: &Value) -> Option<StepResult> {
 }
 
 /// The record of an item, as listings, transactions and watches show it.
-pub(super) fn record(item: &Value) -> Option<Record> {
+pub(crate) fn record_of(item: &Value) -> Option<Record> {
     Some(Record {
         value: item.get("value")?.as_str()?.to_owned(),
         create_revision: number(item, "create_revision")?,

@@ -3,10 +3,7 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use super::Node;
-
-/// Lines of a log that are quoted with a problem.
-const QUOTED_LINES: usize = 12;
+use super::{Node, end_of_log};
 
 /// The end of the last line of a process that becomes another one.
 const AGAIN: &str = "starting again";
@@ -29,21 +26,24 @@ pub(crate) enum End {
 
 impl Node {
     pub(super) fn judge(&self, status: ExitStatus, was_stopping: bool) -> End {
-        let has_crashed = status.signal().is_some() || status.code() == Some(101);
+        // A crash is no such end: it has a signal, or the code of a panic.
         let failed = status.code() == Some(1);
         let was_killed_by_it = status.signal() == Some(libc::SIGTERM) && !self.listens_for_signals();
         if was_stopping && (status.success() || was_killed_by_it) {
             End::Stopped
-        } else if !has_crashed && failed && self.last_line().contains("can't listen on") {
+        } else if failed && self.last_line().contains("can't listen on") {
             End::PortTaken
-        } else if !has_crashed && failed && (self.met_disk_faults || self.is_power_off) {
+        } else if failed && (self.met_disk_faults || self.is_power_off) {
             End::Allowed("its disk failed".to_owned())
-        } else if !has_crashed && failed && self.damage.is_some() {
+        } else if failed && self.damage.is_some() {
             End::Allowed(format!("it refused a damaged file: {}", self.last_line()))
         } else if was_stopping {
-            End::Problem(format!("it was told to stop and ended with {status}; {}", self.quote()))
+            End::Problem(format!(
+                "it was told to stop and ended with {status}; {}",
+                end_of_log(&self.log_path())
+            ))
         } else {
-            End::Problem(format!("it ended by itself with {status}; {}", self.quote()))
+            End::Problem(format!("it ended by itself with {status}; {}", end_of_log(&self.log_path())))
         }
     }
 
@@ -62,12 +62,5 @@ impl Node {
     fn last_line(&self) -> String {
         let log = self.log();
         log.lines().rev().find(|line| !line.starts_with("---")).unwrap_or_default().to_owned()
-    }
-
-    fn quote(&self) -> String {
-        let log = self.log();
-        let lines: Vec<_> = log.lines().collect();
-        let tail = lines.iter().skip(lines.len().saturating_sub(QUOTED_LINES));
-        format!("the end of its log:\n{}", tail.copied().collect::<Vec<_>>().join("\n"))
     }
 }

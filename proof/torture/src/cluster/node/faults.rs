@@ -1,10 +1,10 @@
 //! Faults of a node's disk and clock; there may be several at once.
 
 use anyhow::Result;
+use rustix::process::Signal;
 
 use super::Node;
-use crate::cluster::control::DiskFaults;
-use crate::cluster::system::Signal;
+use crate::cluster::control::{DiskFaults, Folders};
 
 /// The duty of a node while its disk is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,9 @@ impl Node {
     }
 
     pub(super) fn set_disk(&self) -> Result<()> {
-        let all = self.disk_faults.values().fold(self.disk_nature.clone(), |all, more| all.and(more));
+        let lying = DiskFaults { folders: Folders::all(), lies: true, ..DiskFaults::default() };
+        let nature = if self.settings.lying_disks { lying } else { DiskFaults::default() };
+        let all = self.disk_faults.values().fold(nature, |all, more| all.and(more));
         self.control.set_disk(&all)
     }
 
@@ -86,7 +88,7 @@ impl Node {
         self.set_clock()?;
         if self.still > 0 {
             self.still = 0;
-            self.tell(Signal::Continue)?;
+            self.tell(Signal::CONT)?;
         }
         if self.is_power_off || self.is_wiped { Ok(()) } else { self.disk.free() }
     }

@@ -127,7 +127,7 @@ async fn a_node_that_lost_its_data_comes_back() {
     let root = tempfile::tempdir().unwrap();
     let mut node = node(&root, IDLE);
     start(&mut node).await;
-    let data = node.disk().data();
+    let data = node.disk.data();
     fs::create_dir_all(data.join("log")).unwrap();
     node.lose_data().unwrap();
     assert!(!data.exists() && !node.is_running() && node.wants_start());

@@ -104,7 +104,7 @@ async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<
     let ended = |reason: String| Told::Ended(reason);
     let channel = over_grpc::channel(&endpoint.grpc, &wish.dialer);
     let channel = channel.map_err(|error| ended(error.to_string()))?;
-    let (key, range_end) = over_grpc::keys(&wish.prefix);
+    let (key, range_end) = over_grpc::range_of(&wish.prefix);
     let create = pb::WatchCreateRequest {
         key,
         range_end,
@@ -231,7 +231,7 @@ fn changes(data: &Value, revision: i64) -> Option<Vec<Event>> {
         let key = event.get("key")?.as_str()?.to_owned();
         let mod_revision = event.get("mod_revision")?.as_i64()?;
         let record = match event.get("type")?.as_str()? {
-            "put" => Some(over_http::record(event)?),
+            "put" => Some(over_http::record_of(event)?),
             "delete" => None,
             _ => return None,
         };
@@ -322,7 +322,7 @@ mod tests {
         let event = Event { key: "k".to_owned(), mod_revision: 7, record: None };
         let events = pb::WatchResponse { events: vec![delete], ..Default::default() };
         assert_eq!(of(events), Told::Events(vec![event]));
-        assert_eq!(over_grpc::keys("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
-        assert_eq!(over_grpc::keys(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
+        assert_eq!(over_grpc::range_of("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
+        assert_eq!(over_grpc::range_of(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
     }
 }
