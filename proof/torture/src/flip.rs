@@ -89,11 +89,9 @@ const GUIDES: &[Name] = &[Name("CURRENT", ""), Name("MANIFEST-", "")];
 /// Turns some bits of one file in a data folder, and says which: of that kind, or of
 /// another one if there is none of it. `None` if there is nothing to damage.
 pub fn flip(data: &Path, place: Place, seed: u64, bits: usize) -> Result<Option<String>> {
-    let found = [place, Place::StateTable, Place::LogTable, Place::LogAhead].into_iter().map(|place| {
-        let files = files_of(data, place)?;
-        Ok((place, files))
-    });
-    let found = found.collect::<Result<Vec<_>>>()?;
+    let places = [place, Place::StateTable, Place::LogTable, Place::LogAhead];
+    let found =
+        places.into_iter().map(|place| Ok((place, files_of(data, place)?))).collect::<Result<Vec<_>>>()?;
     let Some((place, files)) = found.iter().find(|(_, files)| !files.is_empty()) else { return Ok(None) };
     let mut dice = Dice::new(seed);
     // The newest one has the end.

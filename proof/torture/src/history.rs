@@ -308,7 +308,7 @@ pub struct WatchLog {
 }
 
 /// A node's state once all faults were over and all nodes had applied the whole log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {
     /// The node.
     pub node: NodeId,

@@ -11,8 +11,9 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use kvorum_rig::dial::Dialer;
 use kvorum_rig::dice::Dice;
 use kvorum_rig::http::Pool;
@@ -20,7 +21,7 @@ use serde::Deserialize;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, clean_command, end_of_log, read_records};
+use crate::cluster::{Cluster, Settings, clean_command, end_of_log, read_records};
 use crate::history::{Moment, Nanos, Record, RestoredState};
 use crate::record::Clock;
 
@@ -43,13 +44,12 @@ const BY_TIME: u64 = 4;
 pub struct Restorer {
     binary: PathBuf,
     archive: PathBuf,
-    secret: Option<String>,
     http: Pool,
     clock: Clock,
-    lanes: Vec<Lane>,
+    lanes: [Lane; LANES],
 }
 
-/// The things that one restore at a time has for itself.
+/// The folder and the address that one restore at a time has for itself.
 #[derive(Debug)]
 struct Lane {
     folder: PathBuf,
@@ -57,16 +57,9 @@ struct Lane {
     address: String,
 }
 
-/// The restores of a run.
-#[derive(Debug, Default)]
-pub struct Restores {
-    /// The states that were restored.
-    pub states: Vec<RestoredState>,
-    /// Restores that failed and must not, in words.
-    pub broken: Vec<String>,
-    /// Revisions that were refused, and that the archive does not say it has.
-    pub refused: u64,
-}
+/// The outcome of a restore: the state; `None` if a moment was refused that the archive does not say it has;
+/// or a failure, which is a broken promise.
+pub type Attempt = Result<Option<RestoredState>>;
 
 /// A moment that is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,54 +107,40 @@ impl Restorer {
     /// # Errors
     /// When there are no ports left.
     pub fn of(cluster: &mut Cluster, clock: Clock) -> Result<Self> {
-        let archive = cluster.settings.archive.clone().unwrap_or_default();
-        let root = cluster.settings.folder.clone();
-        let root = root.canonicalize().with_context(|| format!("finding {}", root.display()))?;
-        let mut lanes = Vec::new();
-        for number in 1..=LANES {
-            let folder = root.join(format!("restored-{number}"));
-            lanes.push(Lane { folder, address: cluster.spare_address()? });
-        }
-        let secret = cluster.settings.secret();
-        let http = Pool::new(secret.clone(), &Dialer::default());
-        let binary = cluster.settings.binary.clone();
-        Ok(Self { binary, archive, secret, http, clock, lanes })
+        let Settings { binary, archive, folder, .. } = cluster.settings.clone();
+        let root = folder.canonicalize().with_context(|| format!("finding {}", folder.display()))?;
+        let mut lane =
+            |name| cluster.spare_address().map(|address| Lane { folder: root.join(name), address });
+        let lanes = [lane("restored-1")?, lane("restored-2")?];
+        let http = Pool::new(cluster.settings.secret(), &Dialer::default());
+        Ok(Self { binary, archive: archive.unwrap_or_default(), http, clock, lanes })
     }
 
     /// Restores so many random revisions, one after the other, in the given time.
-    pub async fn meanwhile(self: Arc<Self>, count: u64, time: Duration, mut dice: Dice) -> Restores {
+    pub async fn meanwhile(self: Arc<Self>, count: u64, time: Duration, mut dice: Dice) -> Vec<Attempt> {
         let pause = time / u32::try_from(count).unwrap_or(u32::MAX).saturating_add(1);
-        let mut restores = Restores::default();
+        let mut restores = Vec::new();
         for _ in 0..count {
             sleep(pause).await;
             let windows = self.windows().await;
-            if let (Some(wish), Some(lane)) = (draw(&windows, false, &mut dice), self.lanes.first()) {
-                restores.join(self.restore(lane, wish, &windows).await);
+            if let Some(wish) = draw(&windows, false, &mut dice) {
+                restores.push(self.restore(&self.lanes[0], wish, &windows).await);
             }
         }
         restores
     }
 
     /// Restores the last revision, and random moments besides; times only if they can be relied on.
-    pub async fn afterwards(&self, count: u64, last: i64, has_times: bool, dice: &mut Dice) -> Restores {
+    pub async fn afterwards(&self, count: u64, last: i64, has_times: bool, dice: &mut Dice) -> Vec<Attempt> {
         let windows = self.windows().await;
         let by_time = |n: u64| has_times && n.is_multiple_of(BY_TIME);
         let random = (1..count).filter_map(|n| draw(&windows, by_time(n), dice));
         let wishes: Vec<_> = (count > 0).then_some(Wish::Revision(last)).into_iter().chain(random).collect();
         let lanes = self.lanes.iter().enumerate().map(|(number, lane)| {
-            let wishes = wishes.iter().skip(number).step_by(LANES);
-            let windows = &windows;
-            async move {
-                let mut restores = Restores::default();
-                for wish in wishes {
-                    restores.join(self.restore(lane, *wish, windows).await);
-                }
-                restores
-            }
+            let wishes = stream::iter(wishes.iter().skip(number).step_by(LANES));
+            wishes.then(|wish| self.restore(lane, *wish, &windows)).collect::<Vec<_>>()
         });
-        let mut restores = Restores::default();
-        join_all(lanes).await.into_iter().for_each(|more| restores.join(more));
-        restores
+        join_all(lanes).await.into_iter().flatten().collect()
     }
 
     /// Waits until the archive has everything up to `revision`, and looks after the cluster meanwhile.
@@ -175,12 +154,11 @@ impl Restorer {
             if newest >= Some(revision) {
                 return Ok(());
             }
-            if begun.elapsed() > ARCHIVE_LIMIT {
-                bail!(
-                    "the nodes are at revision {revision}, and {ARCHIVE_LIMIT:?} after all was whole the archive \
-                     ends at {newest:?}"
-                );
-            }
+            ensure!(
+                begun.elapsed() <= ARCHIVE_LIMIT,
+                "the nodes are at revision {revision}, and {ARCHIVE_LIMIT:?} after all was whole the archive \
+                 ends at {newest:?}"
+            );
             cluster.tend(ARCHIVE_LOOK).await?;
         }
     }
@@ -197,45 +175,25 @@ impl Restorer {
     }
 
     /// Restores a file of `kvorum backup create`.
-    pub async fn file(&self, file: &Path) -> Restores {
-        let mut restores = Restores::default();
-        let Some(lane) = self.lanes.first() else { return restores };
-        let shown = match self.lay(lane, file, &[]).await {
-            Ok(report) => self.show(lane, &report).await.map(|records| (report.revision, records)),
-            Err(error) => Err(error),
-        };
-        match shown {
-            Ok((revision, records)) => {
-                let wanted = Moment::Revision(revision);
-                restores.states.push(RestoredState { wanted, revision, records });
-            }
-            Err(error) => {
-                restores.broken.push(format!("{} was not restored: {error:#}", file.display()));
-            }
-        }
-        restores
+    pub async fn file(&self, file: &Path) -> Result<RestoredState> {
+        let failed = || format!("{} was not restored", file.display());
+        let report = self.lay(&self.lanes[0], file, &[]).await.with_context(failed)?;
+        let records = self.show(&self.lanes[0], &report).await.with_context(failed)?;
+        Ok(RestoredState { wanted: Moment::Revision(report.revision), revision: report.revision, records })
     }
 
-    async fn restore(&self, lane: &Lane, wish: Wish, windows: &[Window]) -> Restores {
-        let mut restores = Restores::default();
-        let told = |error: Error| format!("the state of {wish:?} was not restored: {error:#}");
+    async fn restore(&self, lane: &Lane, wish: Wish, windows: &[Window]) -> Attempt {
+        let failed = || format!("the state of {wish:?} was not restored");
         let (flag, value) = match wish {
             Wish::Revision(revision) => ("--to-revision", revision.to_string()),
             Wish::Time(time_ms) => ("--at", time_ms.to_string()),
         };
-        match self.lay(lane, &self.archive, &[flag, &value]).await {
-            Ok(report) => match self.show(lane, &report).await {
-                Ok(records) => restores.states.push(RestoredState {
-                    wanted: self.moment(wish),
-                    revision: report.revision,
-                    records,
-                }),
-                Err(error) => restores.broken.push(told(error)),
-            },
-            Err(_) if !is_promised(wish, windows) => restores.refused += 1,
-            Err(error) => restores.broken.push(told(error)),
-        }
-        restores
+        let report = match self.lay(lane, &self.archive, &[flag, &value]).await {
+            Err(_) if !is_promised(wish, windows) => return Ok(None),
+            laid => laid.with_context(failed)?,
+        };
+        let records = self.show(lane, &report).await.with_context(failed)?;
+        Ok(Some(RestoredState { wanted: self.moment(wish), revision: report.revision, records }))
     }
 
     /// Makes the folder of a node, by further arguments of `kvorum restore`.
@@ -262,7 +220,7 @@ impl Restorer {
         let mut command = command(&self.binary);
         command.args(["serve", "--http-addr", &lane.address, "--raft-workers", "1", "--http-workers", "1"]);
         command.args(["--disk-reserve-bytes", "0", "--data-dir"]).arg(lane.data());
-        command.envs(self.secret.iter().map(|secret| ("KVORUM_CLUSTER_SECRET", secret)));
+        command.envs(self.http.secret.iter().map(|secret| ("KVORUM_CLUSTER_SECRET", secret)));
         let node = command.stdout(Stdio::null()).stderr(log).spawn();
         let mut node = node.with_context(|| format!("starting {}", self.binary.display()))?;
         // By which the next run finds it, should this one be killed.
@@ -288,9 +246,7 @@ impl Restorer {
             if let Ok(Some(status)) = node.try_wait() {
                 bail!("the restored node ended by itself with {status}");
             }
-            if Instant::now() >= end {
-                bail!("the restored node shows nothing within {LIMIT:?}: {seen}");
-            }
+            ensure!(Instant::now() < end, "the restored node shows nothing within {LIMIT:?}: {seen}");
             sleep(LOOK).await;
         }
     }
@@ -317,25 +273,6 @@ impl Lane {
 
     fn log(&self) -> PathBuf {
         self.folder.join("log.txt")
-    }
-}
-
-impl Restores {
-    /// Restores that could not even be tried.
-    pub fn failed(reason: String) -> Self {
-        Self { broken: vec![reason], ..Self::default() }
-    }
-
-    /// How many were tried.
-    pub fn count(&self) -> u64 {
-        (self.states.len() + self.broken.len()) as u64 + self.refused
-    }
-
-    /// Adds others.
-    pub fn join(&mut self, mut more: Self) {
-        self.states.append(&mut more.states);
-        self.broken.append(&mut more.broken);
-        self.refused += more.refused;
     }
 }
 
@@ -368,10 +305,8 @@ pub(crate) fn command(binary: &Path) -> Command {
 
 /// Runs a command to its end, which must not take for ever.
 pub(crate) async fn run(mut command: Command) -> Result<Output> {
-    match timeout(LIMIT, command.output()).await {
-        Ok(output) => output.context("running the server's binary"),
-        Err(_) => bail!("it did not end within {LIMIT:?}"),
-    }
+    let Ok(output) = timeout(LIMIT, command.output()).await else { bail!("it did not end within {LIMIT:?}") };
+    output.context("running the server's binary")
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use kvorum_rig::dice::Dice;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::ledger::{Entry, KINDS, Restored};
 use crate::options::Plan;
 use crate::record::Clock;
 use crate::report::{self, Check, Problem, Run, Verdict};
-use crate::restores::{Restorer, Restores};
+use crate::restores::Restorer;
 use crate::timeline::{Kind, Mishap};
 use crate::workload::{Clients, Options};
 
@@ -97,8 +97,8 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     let revision = states.iter().map(|state| state.revision).max().unwrap_or(0);
     let recorded = clients.stop(revision).await;
     let worked = clock.now();
-    let ended = |error: tokio::task::JoinError| Restores::failed(format!("restoring ended early: {error:#}"));
-    let mut made = restoring.await.unwrap_or_else(ended);
+    let mut made =
+        restoring.await.unwrap_or_else(|error| vec![Err(anyhow!("restoring ended early: {error}"))]);
     let has_rest = !states.is_empty() && plan.options.restores > 0;
     if has_rest && let Err(error) = restorer.wait_for(revision, &mut cluster).await {
         broken.push(problem("restores", format!("{error:#}")));
@@ -110,14 +110,19 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     broken.extend(cluster.problems.drain(..).map(|text| problem("nodes", text)));
     broken.extend(recorded.broken.iter().map(|text| problem("leases", text.clone())));
     if has_rest {
-        let left = plan.options.restores.saturating_sub(made.count());
+        let left = plan.options.restores.saturating_sub(made.len() as u64);
         // A clock that has jumped may name the same time twice.
         let has_times = nemesis.mishaps().iter().all(|mishap| mishap.kind != Kind::Clock);
-        made.join(restorer.afterwards(left, revision, has_times, &mut of_restores).await);
+        made.extend(restorer.afterwards(left, revision, has_times, &mut of_restores).await);
     }
-    broken.extend(made.broken.drain(..).map(|text| problem("restores", text)));
+    let mut history = recorded.into_history(states);
+    for attempt in made {
+        match attempt {
+            Ok(state) => history.restored.extend(state),
+            Err(error) => broken.push(problem("restores", format!("{error:#}"))),
+        }
+    }
 
-    let history = History { restored: made.states, ..recorded.into_history(states) };
     history.save(&plan.folder)?;
     let run = Run { duration: worked, ..plan.facts.clone() };
     let story = Story { run, mishaps: nemesis.mishaps().to_vec(), broken };

@@ -79,9 +79,10 @@ async fn run(settings: Settings, damaged: usize) -> Result<Account> {
     account.broken.append(&mut recorded.broken);
     let mut restored = Vec::new();
     for backup in &backups {
-        let mut made = maker.file(backup).await;
-        account.broken.append(&mut made.broken);
-        restored.append(&mut made.states);
+        match maker.file(backup).await {
+            Ok(state) => restored.push(state),
+            Err(error) => account.broken.push(format!("{error:#}")),
+        }
     }
     match rest {
         Rest::Whole(states) => {

@@ -209,21 +209,18 @@ impl Play {
 
     /// Makes a backup through a node. It may fail; if it does not, it must be good.
     async fn back_up(&mut self, rank: usize) -> String {
-        let Some(node) = self.order.get(rank).and_then(|id| self.cluster.node(*id)) else {
+        let Some(node) = self.node(rank) else {
             return String::new();
         };
         let id = node.id;
         let path = self.cluster.settings.folder.join(format!("{}.backup", self.backups.len()));
         let mut command = restores::command(&self.cluster.settings.binary);
         command.args(["backup", "create"]).arg(&path).args(["--endpoints", node.direct()]);
-        let made = restores::run(command).await;
-        match made {
-            Ok(output) if output.status.success() => {
-                self.backups.push(path);
-                format!("a backup was made through node {id}")
-            }
-            Ok(_) | Err(_) => format!("node {id} gave no backup"),
+        if !restores::run(command).await.is_ok_and(|output| output.status.success()) {
+            return format!("node {id} gave no backup");
         }
+        self.backups.push(path);
+        format!("a backup was made through node {id}")
     }
 
     async fn snapshots(&self) {
@@ -233,7 +230,11 @@ impl Play {
         }
     }
 
-    fn on_node(&mut self, rank: usize, act: impl FnOnce(&mut Node) -> Result<()>) -> Result<()> {
+    fn node(&self, rank: usize) -> Option<&Node> {
+        self.cluster.node(*self.order.get(rank)?)
+    }
+
+    fn on_node(&mut self, rank: usize, act: fn(&mut Node) -> Result<()>) -> Result<()> {
         self.order.get(rank).and_then(|id| self.cluster.node_mut(*id)).map_or(Ok(()), act)
     }
 
@@ -244,10 +245,7 @@ impl Play {
     }
 
     async fn wait_until_down(&mut self, rank: usize) -> Result<()> {
-        let is_up = |play: &Self| {
-            play.order.get(rank).and_then(|id| play.cluster.node(*id)).is_some_and(Node::is_running)
-        };
-        while is_up(self) {
+        while self.node(rank).is_some_and(Node::is_running) {
             self.cluster.tend(LOOK).await?;
         }
         Ok(())
@@ -281,9 +279,7 @@ impl Play {
         let mut command = restores::command(&self.cluster.settings.binary);
         command.args(["status", "--endpoints", &addresses.collect::<Vec<_>>().join(",")]);
         match restores::run(command).await {
-            Ok(output) => [output.stdout, output.stderr]
-                .map(|text| String::from_utf8_lossy(&text).into_owned())
-                .concat(),
+            Ok(output) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
             Err(error) => format!("{error:#}"),
         }
     }
@@ -327,9 +323,8 @@ impl Play {
                 bail!("node {id} is damaged: {damage}");
             }
         }
-        let states = self.cluster.final_states(Duration::from_secs(10)).await?;
         let mut all = Vec::new();
-        for state in states {
+        for state in self.cluster.final_states(Duration::from_secs(10)).await? {
             let past = self.past(&state).await?;
             all.push((state, past));
         }
@@ -341,10 +336,9 @@ impl Play {
         let revision = 2 + self.dice.below(state.revision.max(3) as usize - 2) as i64;
         let node = self.cluster.node(state.node).context("there is no such node")?;
         let at = format!("&revision={revision}");
-        let records = read_records(&self.cluster.http, node.direct(), &at, revision).await;
-        let records = records.with_context(|| format!("node {} at revision {revision}", state.node))?;
-        let records =
-            records.with_context(|| format!("node {} does not show revision {revision}", state.node))?;
+        let (id, records) = (node.id, read_records(&self.cluster.http, node.direct(), &at, revision).await);
+        let records = records.with_context(|| format!("node {id} at revision {revision}"))?;
+        let records = records.with_context(|| format!("node {id} does not show revision {revision}"))?;
         Ok(RestoredState { wanted: Moment::Revision(revision), revision, records })
     }
 
@@ -358,14 +352,11 @@ impl Play {
 
     /// Damage must stay where it struck, also if it is mended elsewhere.
     fn look_for_spread(&mut self) {
+        let signs = ["this node's data is damaged (", "this node's data is damaged;"];
         for node in self.cluster.nodes().filter(|node| node.damage.is_none()) {
-            if let Some(line) = node.log().lines().find(|line| {
-                line.contains("this node's data is damaged (")
-                    || line.contains("this node's data is damaged;")
-            }) {
-                self.account
-                    .broken
-                    .push(format!("node {}, on which no bit flipped, has damage: {line}", node.id));
+            if let Some(line) = node.log().lines().find(|line| signs.iter().any(|sign| line.contains(sign))) {
+                let text = format!("node {}, on which no bit flipped, has damage: {line}", node.id);
+                self.account.broken.push(text);
             }
         }
     }

@@ -50,17 +50,10 @@ pub(super) async fn recover(cluster: &mut Cluster) -> Result<NodeState> {
     loop {
         cluster.tend(LOOK).await?;
         let node = cluster.node(id).context("there is no such node")?;
-        let read = read_records(&cluster.http, node.direct(), &at, report.bumped_revision).await;
-        match read {
+        match read_records(&cluster.http, node.direct(), &at, report.bumped_revision).await {
             Ok(Some(records)) => {
-                let (applied_index, state_hash) = (0, String::new());
-                return Ok(NodeState {
-                    node: id,
-                    revision: report.revision,
-                    applied_index,
-                    state_hash,
-                    records,
-                });
+                let revision = report.revision;
+                return Ok(NodeState { node: id, revision, records, ..NodeState::default() });
             }
             Ok(None) | Err(_) if Instant::now() < end => {}
             Ok(None) => bail!("the recovered node does not answer"),
