@@ -89,7 +89,7 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     if let Err(error) = outcome {
         broken.push(problem("recovery", format!("the cluster did not recover: {error:#}")));
     }
-    let mut joined = nemesis.take_recorded();
+    let mut joined = std::mem::take(&mut nemesis.recorded);
     broken.extend(joined.broken.drain(..).map(|text| problem("demands", text)));
     clients.take_in(joined);
     clients.halt().await;
@@ -112,7 +112,7 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     if has_rest {
         let left = plan.options.restores.saturating_sub(made.len() as u64);
         // A clock that has jumped may name the same time twice.
-        let has_times = nemesis.mishaps().iter().all(|mishap| mishap.kind != Kind::Clock);
+        let has_times = nemesis.mishaps.iter().all(|mishap| mishap.kind != Kind::Clock);
         made.extend(restorer.afterwards(left, revision, has_times, &mut of_restores).await);
     }
     let mut history = recorded.into_history(states);
@@ -125,7 +125,7 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
 
     history.save(&plan.folder)?;
     let run = Run { duration: worked, ..plan.facts.clone() };
-    let story = Story { run, mishaps: nemesis.mishaps().to_vec(), broken };
+    let story = Story { run, mishaps: nemesis.mishaps.clone(), broken };
     write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story)?)?;
     conclude(&plan.folder, story, history, nemesis.skipped()).await
 }

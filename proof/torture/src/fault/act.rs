@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::plan::{Act, End, Plan, Rank};
-use crate::cluster::{Cluster, Counts, DiskFaults, Node, Way, WhenFull};
+use crate::cluster::{Cluster, Counts, Node, Way};
 use crate::flip::flip;
 use crate::history::{Nanos, NodeId};
 use crate::timeline::Mishap;
@@ -44,7 +44,8 @@ pub(super) struct Ongoing {
     replacement: Option<NodeId>,
     noted_log: Option<u64>,
     looking: Vec<JoinHandle<Findings>>,
-    recorded: Recorded,
+    /// The records of the clients that came with it, and their demands that failed.
+    pub(super) recorded: Recorded,
     notes: Vec<String>,
 }
 
@@ -97,23 +98,15 @@ impl Ongoing {
         self.is_done() && !self.replacement.is_some_and(|new| cluster.is_replacing(new))
     }
 
-    /// The records of the clients that came with it, and their demands that failed.
-    pub(super) fn into_recorded(self) -> Recorded {
-        self.recorded
-    }
-
     /// The account of the fault, once it is over.
     pub(super) fn mishap(&self, cluster: &Cluster) -> Mishap {
         let ended = cluster.now();
-        let mut detail = self.plan.detail.clone();
-        for note in &self.notes {
-            detail += "; ";
-            detail += note;
-        }
+        let parts: Vec<_> =
+            std::iter::once(&self.plan.detail).chain(&self.notes).map(String::as_str).collect();
         Mishap {
             fault: self.plan.fault.name.to_owned(),
             kind: self.plan.fault.kind,
-            detail,
+            detail: parts.join("; "),
             nodes: self.order.iter().take(self.plan.struck).copied().collect(),
             count: self.plan.count,
             begun: self.begun_at.unwrap_or(ended),
@@ -135,18 +128,14 @@ impl Ongoing {
             }
             let act = step.act.clone();
             let now = cluster.now();
-            match self.carry_out(cluster, &act, shared).await? {
-                Done::Yes => {
-                    self.begun_at.get_or_insert(now);
-                    self.next += 1;
-                    if let Some(since) = self.held_up.take() {
-                        self.base += since.elapsed();
-                    }
-                }
-                Done::NotYet => {
-                    self.held_up.get_or_insert_with(Instant::now);
-                    return Ok(());
-                }
+            if let Done::NotYet = self.carry_out(cluster, &act, shared).await? {
+                self.held_up.get_or_insert_with(Instant::now);
+                return Ok(());
+            }
+            self.begun_at.get_or_insert(now);
+            self.next += 1;
+            if let Some(since) = self.held_up.take() {
+                self.base += since.elapsed();
             }
         }
         Ok(())
@@ -171,10 +160,7 @@ impl Ongoing {
                 self.on_node(cluster, *rank, |node| node.lose_power(*journal))?;
             }
             Act::Terminate(rank) => self.on_node(cluster, *rank, Node::terminate)?,
-            Act::LetRun(rank) => self.on_node(cluster, *rank, |node| {
-                node.let_run();
-                Ok(())
-            })?,
+            Act::LetRun(rank) => self.node(cluster, *rank).into_iter().for_each(Node::let_run),
             Act::Pause(rank) => self.on_node(cluster, *rank, Node::pause)?,
             Act::Resume(rank) => self.on_node(cluster, *rank, Node::resume)?,
             Act::Wipe(rank) => self.on_node(cluster, *rank, Node::wipe)?,
@@ -188,11 +174,25 @@ impl Ongoing {
             Act::Lay { links, effect } => self.rules.push(cluster.links.lay(self.ids(links), *effect)),
             Act::LiftAll => self.rules.drain(..).for_each(|rule| cluster.links.lift(rule)),
             Act::Reset(links) => cluster.links.reset(self.ids(links)),
-            Act::BreakDisk(rank, faults) => self.break_disk(cluster, *rank, faults)?,
-            Act::FillDisk(rank, left, when_full) => self.fill_disk(cluster, *rank, *left, *when_full)?,
+            Act::BreakDisk(rank, faults) => {
+                let Some(node) = self.node(cluster, *rank) else { return Ok(Done::Yes) };
+                let before = node.control.counts()?;
+                self.broken.push((node.id, node.begin_disk_faults(faults.clone())?, before));
+            }
+            Act::FillDisk(rank, left, when_full) => {
+                let Some(node) = self.node(cluster, *rank) else { return Ok(Done::Yes) };
+                self.filled.push((node.id, node.fill_disk(*left, *when_full)?));
+            }
             Act::MendDisks => self.mend_disks(cluster)?,
-            Act::ShiftClock(rank, seconds) => self.shift_clock(cluster, *rank, *seconds)?,
-            Act::ShiftClocksBack => self.shift_clocks_back(cluster)?,
+            Act::ShiftClock(rank, seconds) => {
+                let Some(node) = self.node(cluster, *rank) else { return Ok(Done::Yes) };
+                self.shifted.push((node.id, node.shift_clock(*seconds)?));
+            }
+            Act::ShiftClocksBack => {
+                for (id, number) in self.shifted.drain(..) {
+                    cluster.node_mut(id).map_or(Ok(()), |node| node.shift_clock_back(number))?;
+                }
+            }
             Act::Transfer { through, to } => {
                 let to = json!({ "to": self.id(*to) }).to_string();
                 self.ask(cluster, *through, "/v1/leader/transfer", to);
@@ -203,7 +203,10 @@ impl Ongoing {
                 let way = if *at_once { Way::AtOnce } else { Way::OneByOne };
                 return self.replace(cluster, *rank, way, *linger);
             }
-            Act::NoteLog(rank) => self.note_log(cluster, *rank).await,
+            Act::NoteLog(rank) => {
+                let Some(id) = self.id(*rank) else { return Ok(Done::Yes) };
+                self.noted_log = cluster.status(id).await.ok().and_then(|status| status.applied_index);
+            }
             Act::CompareLog(rank) => return Ok(self.compare_log(cluster, *rank).await),
             Act::Flip { rank, place, seed, bits } => {
                 return self.flip(cluster, *rank, |data| flip(data, *place, *seed, *bits));
@@ -212,31 +215,19 @@ impl Ongoing {
         Ok(Done::Yes)
     }
 
-    /// Does something to the node of a rank; nothing if it has been replaced meanwhile.
+    /// The node of a rank; `None` if it has been replaced meanwhile.
+    fn node<'c>(&self, cluster: &'c mut Cluster, rank: Rank) -> Option<&'c mut Node> {
+        cluster.node_mut(self.id(rank)?)
+    }
+
+    /// Does something to it, if it is there.
     fn on_node(
         &self,
         cluster: &mut Cluster,
         rank: Rank,
         act: impl FnOnce(&mut Node) -> Result<()>,
     ) -> Result<()> {
-        self.id(rank).and_then(|id| cluster.node_mut(id)).map_or(Ok(()), act)
-    }
-
-    fn break_disk(&mut self, cluster: &mut Cluster, rank: Rank, faults: &DiskFaults) -> Result<()> {
-        let Some(id) = self.id(rank) else { return Ok(()) };
-        if let Some(node) = cluster.node_mut(id) {
-            let before = node.control.counts()?;
-            self.broken.push((id, node.begin_disk_faults(faults.clone())?, before));
-        }
-        Ok(())
-    }
-
-    fn fill_disk(&mut self, cluster: &mut Cluster, rank: Rank, left: u64, when_full: WhenFull) -> Result<()> {
-        let Some(id) = self.id(rank) else { return Ok(()) };
-        if let Some(node) = cluster.node_mut(id) {
-            self.filled.push((id, node.fill_disk(left, when_full)?));
-        }
-        Ok(())
+        self.node(cluster, rank).map_or(Ok(()), act)
     }
 
     fn mend_disks(&mut self, cluster: &mut Cluster) -> Result<()> {
@@ -252,23 +243,6 @@ impl Ongoing {
             if let Some(node) = cluster.node_mut(id) {
                 self.notes.push(format!("node {id} {}", state(node)));
                 node.free_disk(number)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn shift_clock(&mut self, cluster: &mut Cluster, rank: Rank, seconds: i64) -> Result<()> {
-        let Some(id) = self.id(rank) else { return Ok(()) };
-        if let Some(node) = cluster.node_mut(id) {
-            self.shifted.push((id, node.shift_clock(seconds)?));
-        }
-        Ok(())
-    }
-
-    fn shift_clocks_back(&mut self, cluster: &mut Cluster) -> Result<()> {
-        for (id, number) in self.shifted.drain(..) {
-            if let Some(node) = cluster.node_mut(id) {
-                node.shift_clock_back(number)?;
             }
         }
         Ok(())
@@ -326,11 +300,6 @@ impl Ongoing {
         Done::Yes
     }
 
-    async fn note_log(&mut self, cluster: &Cluster, rank: Rank) {
-        let Some(id) = self.id(rank) else { return };
-        self.noted_log = cluster.status(id).await.ok().and_then(|status| status.applied_index);
-    }
-
     async fn compare_log(&mut self, cluster: &mut Cluster, rank: Rank) -> Done {
         let waited = self.held_up.map(|since| since.elapsed()).unwrap_or_default();
         let Some((id, noted)) = self.id(rank).zip(self.noted_log) else { return Done::Yes };
@@ -346,8 +315,7 @@ impl Ongoing {
                 return Done::Yes;
             }
             Err(error) if waited > START_LIMIT => {
-                let what = format!("with a damaged file, it neither serves nor ends: {error}");
-                cluster.add_problem(id, &what);
+                cluster.add_problem(id, &format!("with a damaged file, it neither serves nor ends: {error}"));
                 return Done::Yes;
             }
             Err(_) => return Done::NotYet,
@@ -369,7 +337,7 @@ impl Ongoing {
         rank: Rank,
         flip: impl FnOnce(&Path) -> Result<Option<String>>,
     ) -> Result<Done> {
-        let Some(node) = self.id(rank).and_then(|id| cluster.node_mut(id)) else { return Ok(Done::Yes) };
+        let Some(node) = self.node(cluster, rank) else { return Ok(Done::Yes) };
         if node.is_running() {
             return Ok(Done::NotYet);
         }

@@ -12,7 +12,6 @@ use super::draw;
 use super::plan::{Act, Plan};
 use super::{Fault, Overlap};
 use crate::cluster::{Cluster, Settings};
-use crate::history::NodeId;
 use crate::timeline::Mishap;
 use crate::workload::demands::Demand;
 use crate::workload::{Recorded, Shared};
@@ -71,8 +70,10 @@ pub struct Nemesis {
     /// The state of the clients, whom those of a fault join.
     shared: Arc<Shared>,
     ongoing: Vec<Ongoing>,
-    mishaps: Vec<Mishap>,
-    recorded: Recorded,
+    /// The faults that are over.
+    pub mishaps: Vec<Mishap>,
+    /// The records of clients that came with faults, and their demands that failed.
+    pub recorded: Recorded,
     skipped: BTreeMap<&'static str, u64>,
 }
 
@@ -81,16 +82,6 @@ impl Nemesis {
     pub fn new(faults: Vec<Fault>, shared: Arc<Shared>) -> Self {
         let (ongoing, mishaps, recorded) = (Vec::new(), Vec::new(), Recorded::default());
         Self { faults, shared, ongoing, mishaps, recorded, skipped: BTreeMap::new() }
-    }
-
-    /// The records of clients that came with faults, and their demands that failed.
-    pub fn take_recorded(&mut self) -> Recorded {
-        std::mem::take(&mut self.recorded)
-    }
-
-    /// The faults that are over.
-    pub fn mishaps(&self) -> &[Mishap] {
-        &self.mishaps
     }
 
     /// Which faults were drawn and could not be done on this machine, and how often.
@@ -128,24 +119,20 @@ impl Nemesis {
             while let Some((_, plan)) = waiting.next_if(|(after, _)| begun.elapsed() >= *after) {
                 self.begin(cluster, plan).await?;
             }
-            self.look(cluster).await?;
+            self.look(cluster, false).await?;
             let is_played = waiting.peek().is_none() && self.ongoing.iter().all(Ongoing::is_done);
             if is_played || Instant::now() >= until {
                 break;
             }
             tokio::time::sleep(LOOK).await;
         }
-        match round.rest {
-            Some(rest) => {
-                let end = until.min(Instant::now() + rest);
-                while Instant::now() < end {
-                    self.look(cluster).await?;
-                    tokio::time::sleep(LOOK).await;
-                }
-                Ok(())
-            }
-            None => self.finish(cluster).await,
+        let Some(rest) = round.rest else { return self.finish(cluster).await };
+        let end = until.min(Instant::now() + rest);
+        while Instant::now() < end {
+            self.look(cluster, false).await?;
+            tokio::time::sleep(LOOK).await;
         }
+        Ok(())
     }
 
     async fn begin(&mut self, cluster: &mut Cluster, plan: Plan) -> Result<()> {
@@ -159,26 +146,23 @@ impl Nemesis {
         }
         let has_rank = plan.leader_first || plan.leader_last;
         let leader = if has_rank { cluster.leader().await } else { None };
-        let members = members_of(cluster);
+        // All nodes but those that are still to become members.
+        let members: Vec<_> = cluster.endpoints().borrow().iter().map(|endpoint| endpoint.node).collect();
         self.ongoing.push(Ongoing::begin(plan, &members, leader));
         Ok(())
     }
 
-    /// Does what is due and notes what is over.
-    async fn look(&mut self, cluster: &mut Cluster) -> Result<()> {
+    /// Does what is due, or `at_once` all that is left, and notes what is over.
+    async fn look(&mut self, cluster: &mut Cluster, at_once: bool) -> Result<()> {
         for ongoing in &mut self.ongoing {
-            ongoing.go_on(cluster, &self.shared, false).await?;
+            ongoing.go_on(cluster, &self.shared, at_once).await?;
         }
         cluster.tick().await?;
-        self.note_what_is_over(cluster);
-        Ok(())
-    }
-
-    fn note_what_is_over(&mut self, cluster: &Cluster) {
         for ongoing in self.ongoing.extract_if(.., |ongoing| ongoing.is_over(cluster)) {
             self.mishaps.push(ongoing.mishap(cluster));
-            self.recorded.take_in(ongoing.into_recorded());
+            self.recorded.take_in(ongoing.recorded);
         }
+        Ok(())
     }
 
     /// Does all that is left of what has begun, and waits until the cluster has
@@ -188,11 +172,7 @@ impl Nemesis {
         while !self.ongoing.is_empty()
             && (Instant::now() < end || self.ongoing.iter().any(Ongoing::is_looked_at))
         {
-            for ongoing in &mut self.ongoing {
-                ongoing.go_on(cluster, &self.shared, true).await?;
-            }
-            cluster.tick().await?;
-            self.note_what_is_over(cluster);
+            self.look(cluster, true).await?;
             tokio::time::sleep(LOOK).await;
         }
         cluster.settle(RECOVERY_LIMIT).await
@@ -203,11 +183,6 @@ impl Nemesis {
         cluster.heal()?;
         cluster.settle(RECOVERY_LIMIT).await
     }
-}
-
-/// The members: all nodes but those that are still to become members.
-fn members_of(cluster: &Cluster) -> Vec<NodeId> {
-    cluster.endpoints().borrow().iter().map(|endpoint| endpoint.node).collect()
 }
 
 /// Draws what happens next.

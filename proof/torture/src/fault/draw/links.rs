@@ -1,5 +1,6 @@
 //! Partitions, whole and partial, and bad links.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use kvorum_rig::links::Effect;
@@ -8,28 +9,23 @@ use super::{Draft, millis};
 use crate::fault::plan::{Act, End, Rank};
 use crate::workload::demands::Demand;
 
-/// How long most cuts last: from shorter than an election to much longer.
-fn cut_time(draft: &mut Draft<'_>) -> Duration {
-    draft.dice.millis(300, 6_000)
-}
-
-fn both_ways(some: &[Rank], others: &[Rank]) -> Vec<(End, End)> {
-    let pairs = some.iter().flat_map(|a| others.iter().map(move |b| (End::Node(*a), End::Node(*b))));
+fn both_ways(some: Range<Rank>, others: Range<Rank>) -> Vec<(End, End)> {
+    let pairs = some.flat_map(|a| others.clone().map(move |b| (End::Node(a), End::Node(b))));
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }
 
 /// All links between the first node and the others.
 pub(super) fn around_first(nodes: usize) -> Vec<(End, End)> {
-    both_ways(&[0], &(1..nodes).collect::<Vec<_>>())
+    both_ways(0..1, 1..nodes)
 }
 
-fn with_clients(ranks: &[Rank]) -> Vec<(End, End)> {
-    let nodes = ranks.iter().map(|rank| End::Node(*rank));
-    nodes.flat_map(|node| [(End::Clients, node), (node, End::Clients)]).collect()
+fn with_clients(ranks: Range<Rank>) -> impl Iterator<Item = (End, End)> {
+    ranks.map(End::Node).flat_map(|node| [(End::Clients, node), (node, End::Clients)])
 }
 
 fn cut(draft: &mut Draft<'_>, links: Vec<(End, End)>) {
-    let time = cut_time(draft);
+    // From shorter than an election to much longer.
+    let time = draft.dice.millis(300, 6_000);
     draft.at(Duration::ZERO, Act::Lay { links, effect: Effect::cut() });
     draft.at(time, Act::LiftAll);
     draft.plan.detail = format!("{} for {time:?}", draft.plan.detail);
@@ -47,12 +43,11 @@ pub(in crate::fault) fn isolate(draft: &mut Draft<'_>) {
 }
 
 fn split(draft: &mut Draft<'_>, minority: usize) {
-    let (few, many) = ((0..minority).collect::<Vec<_>>(), (minority..draft.nodes).collect::<Vec<_>>());
-    let mut links = both_ways(&few, &many);
+    let mut links = both_ways(0..minority, minority..draft.nodes);
     draft.plan.struck = minority;
     draft.plan.detail = format!("{minority} of {} nodes", draft.nodes);
     if draft.dice.chance(25) {
-        links.extend(with_clients(&few));
+        links.extend(with_clients(0..minority));
         draft.plan.detail += ", from clients too,";
     }
     cut(draft, links);
@@ -105,11 +100,10 @@ pub(in crate::fault) fn inbound(draft: &mut Draft<'_>) {
 pub(in crate::fault) fn bridge(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(30);
     draft.plan.struck = draft.nodes;
-    let others: Vec<_> = (1..draft.nodes).collect();
-    let (some, rest) = others.split_at(others.len() / 2);
+    let middle = 1 + (draft.nodes - 1) / 2;
     "the first reaches all, the halves of the others don't reach each other"
         .clone_into(&mut draft.plan.detail);
-    cut(draft, both_ways(some, rest));
+    cut(draft, both_ways(1..middle, middle..draft.nodes));
 }
 
 pub(in crate::fault) fn flapping(draft: &mut Draft<'_>) {
@@ -131,14 +125,12 @@ pub(in crate::fault) fn flapping(draft: &mut Draft<'_>) {
 /// The links of one node, or all links; with clients or without.
 fn some_links(draft: &mut Draft<'_>) -> Vec<(End, End)> {
     draft.plan.leader_first = draft.dice.chance(40);
-    let all: Vec<_> = (0..draft.nodes).collect();
     let struck = if draft.dice.chance(40) { draft.nodes } else { 1 };
     draft.plan.struck = struck;
-    let some: Vec<_> = (0..struck).collect();
-    let mut links = both_ways(&some, &all);
+    let mut links = both_ways(0..struck, 0..draft.nodes);
     links.retain(|(from, to)| from != to);
     if draft.dice.chance(30) {
-        links.extend(with_clients(&some));
+        links.extend(with_clients(0..struck));
     }
     links
 }
