@@ -165,11 +165,6 @@ impl Link {
         Self { addr: addr.to_owned(), dialer: dialer.clone(), sender: None, connections: 0 }
     }
 
-    /// The address to which it leads.
-    pub fn addr(&self) -> &str {
-        &self.addr
-    }
-
     /// How often it was made: once, unless it was lost.
     pub fn connections(&self) -> u64 {
         self.connections

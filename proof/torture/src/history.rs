@@ -79,15 +79,36 @@ pub enum Call {
 }
 
 impl Call {
+    /// A transaction, which is no local read.
+    pub fn txn(compares: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step>) -> Self {
+        Self::Txn { compares, then, otherwise, local: false }
+    }
+
+    /// A transaction of one step, without compares.
+    pub fn one(step: Step) -> Self {
+        Self::txn(Vec::new(), vec![step], Vec::new())
+    }
+
+    /// A read of keys; if `local`, of the node's own state.
+    pub fn read(keys: &[String], local: bool) -> Self {
+        Self::Txn {
+            compares: Vec::new(),
+            then: keys.iter().map(Step::get).collect(),
+            otherwise: Vec::new(),
+            local,
+        }
+    }
+
+    /// The steps of both branches; the seed's calls have none.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        let branches =
+            if let Self::Txn { then, otherwise, .. } = self { Some([then, otherwise]) } else { None };
+        branches.into_iter().flatten().flatten()
+    }
+
     /// True if it can't change anything.
     pub fn only_reads(&self) -> bool {
-        match self {
-            Self::Txn { then, otherwise, .. } => {
-                then.iter().chain(otherwise).all(|step| matches!(step, Step::Get { .. }))
-            }
-            Self::SeedWrite { .. } => false,
-            Self::SeedRead { .. } => true,
-        }
+        !matches!(self, Self::SeedWrite { .. }) && self.steps().all(|step| matches!(step, Step::Get { .. }))
     }
 }
 
@@ -153,6 +174,16 @@ pub enum Step {
 }
 
 impl Step {
+    /// A read of a key.
+    pub fn get(key: impl Into<String>) -> Self {
+        Self::Get { key: key.into() }
+    }
+
+    /// A write of a key, without a lease.
+    pub fn put(key: impl Into<String>, value: String) -> Self {
+        Self::Put { key: key.into(), value, lease: None }
+    }
+
     /// The key that it is about.
     pub fn key(&self) -> &str {
         let (Self::Get { key } | Self::Put { key, .. } | Self::Delete { key }) = self;
@@ -205,6 +236,26 @@ pub enum Outcome {
         /// The error that the client was told, or that it was told nothing.
         reason: String,
     },
+}
+
+impl Outcome {
+    /// The outcome of a transaction of one step, without compares.
+    pub fn of_step(revision: i64, result: StepResult) -> Self {
+        Self::Done { revision, succeeded: true, results: vec![result] }
+    }
+
+    /// Why the call failed or its outcome is unknown; `None` if it was carried out.
+    pub fn reason(&self) -> Option<&String> {
+        match self {
+            Self::Failed { reason } | Self::Unknown { reason } => Some(reason),
+            Self::Done { .. } | Self::SeedWritten | Self::SeedFound { .. } => None,
+        }
+    }
+
+    /// True if nobody knows whether the call was carried out.
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Unknown { .. })
+    }
 }
 
 /// The result of a step of a transaction.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::check;
 use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
 use crate::fault::Nemesis;
-use crate::history::{History, NodeState, Outcome};
+use crate::history::{History, NodeState};
 use crate::ledger::{Entry, KINDS, Restored};
 use crate::options::Plan;
 use crate::record::Clock;
@@ -259,8 +259,7 @@ fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict)
         .filter(|recovery| recovery.fault == "kill-leader")
         .filter_map(|recovery| recovery.from_begin);
     let recovery = report::spread(of_leaders);
-    let unknown =
-        |operation: &&crate::history::Operation| matches!(operation.outcome, Outcome::Unknown { .. });
+
     Entry {
         date: run.date.clone(),
         commit: run.commit.clone(),
@@ -269,7 +268,7 @@ fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict)
         seconds: run.duration / 1_000_000_000,
         faults: KINDS.map(|(kind, _)| count(kind)),
         operations: history.operations.len() as u64,
-        unknown: history.operations.iter().filter(unknown).count() as u64,
+        unknown: history.operations.iter().filter(|operation| operation.outcome.is_unknown()).count() as u64,
         problems: verdict.problems.len() as u64,
         recovery_median: recovery.map(|spread| spread.median / 1_000_000),
         recovery_largest: recovery.map(|spread| spread.largest / 1_000_000),

@@ -41,7 +41,15 @@ impl Workload {
 
     /// The workload of a call, by the prefix of its keys.
     fn of(call: &Call) -> Self {
-        let key = first_key(call).unwrap_or_default();
+        let key = match call {
+            Call::Txn { compares, .. } => call
+                .steps()
+                .map(Step::key)
+                .chain(compares.iter().map(Compare::key))
+                .next()
+                .unwrap_or_default(),
+            Call::SeedWrite { key, .. } | Call::SeedRead { key } => key,
+        };
         let known = [
             (keys::REGISTER, Self::Registers),
             (keys::SEED, Self::Seed),
@@ -54,15 +62,6 @@ impl Workload {
             .into_iter()
             .find(|(prefix, _)| key.starts_with(prefix))
             .map_or(Self::Other, |(_, workload)| workload)
-    }
-}
-
-fn first_key(call: &Call) -> Option<&str> {
-    match call {
-        Call::Txn { compares, then, otherwise, .. } => {
-            then.iter().chain(otherwise).map(Step::key).chain(compares.iter().map(Compare::key)).next()
-        }
-        Call::SeedWrite { key, .. } | Call::SeedRead { key } => Some(key),
     }
 }
 
@@ -89,13 +88,6 @@ struct Tally {
 }
 
 impl Tally {
-    /// All calls.
-    fn of<'a>(operations: impl IntoIterator<Item = &'a Operation>) -> Self {
-        let mut tally = Self::default();
-        operations.into_iter().for_each(|operation| tally.count(&operation.outcome));
-        tally
-    }
-
     fn count(&mut self, outcome: &Outcome) {
         match outcome {
             Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. } => self.ok += 1,
@@ -230,31 +222,21 @@ impl Figures {
             .max(duration)
             .max(SECOND);
         let column = SECOND * span.div_ceil(SECOND * COLUMNS);
-        let mut by_workload = BTreeMap::<_, Tally>::new();
+        let outcomes = || history.operations.iter().map(|operation| &operation.outcome);
+        let (mut total, mut by_workload) = (Tally::default(), BTreeMap::<_, Tally>::new());
         for operation in &history.operations {
             let place = (Workload::of(&operation.call), operation.way);
             by_workload.entry(place).or_default().count(&operation.outcome);
+            total.count(&operation.outcome);
         }
         Self {
             span,
             column,
             columns: columns(&history.operations, span, column),
-            total: Tally::of(&history.operations),
+            total,
             by_workload: by_workload.into_iter().collect(),
-            failed: reasons(&history.operations, |outcome| match outcome {
-                Outcome::Failed { reason } => Some(reason),
-                Outcome::Done { .. }
-                | Outcome::SeedWritten
-                | Outcome::SeedFound { .. }
-                | Outcome::Unknown { .. } => None,
-            }),
-            unknown: reasons(&history.operations, |outcome| match outcome {
-                Outcome::Unknown { reason } => Some(reason),
-                Outcome::Done { .. }
-                | Outcome::SeedWritten
-                | Outcome::SeedFound { .. }
-                | Outcome::Failed { .. } => None,
-            }),
+            failed: reasons(outcomes().filter(|outcome| !outcome.is_unknown())),
+            unknown: reasons(outcomes().filter(|outcome| outcome.is_unknown())),
             recoveries: by_fault(&recoveries(history, mishaps)),
             watchers: watchers(&history.watches),
             longest_gap: longest_gap(&history.operations),
@@ -272,9 +254,8 @@ fn columns(operations: &[Operation], span: Nanos, width: Nanos) -> Vec<Column> {
         let (Some(column), Some([reads, writes])) = (columns.get_mut(place), times.get_mut(place)) else {
             continue;
         };
-        let before = column.outcomes.ok;
         column.outcomes.count(&operation.outcome);
-        if column.outcomes.ok > before {
+        if operation.outcome.reason().is_none() {
             let workload = Workload::of(&operation.call);
             if let Some(count) = column.by_workload.get_mut(workload as usize) {
                 *count += 1;
@@ -297,12 +278,9 @@ fn latency(times: &mut [Nanos]) -> Option<Latency> {
 }
 
 /// Each reason with how often it came, the most frequent first.
-fn reasons<'a>(
-    operations: &'a [Operation],
-    reason: impl Fn(&'a Outcome) -> Option<&'a String>,
-) -> Vec<(String, u64)> {
+fn reasons<'a>(outcomes: impl Iterator<Item = &'a Outcome>) -> Vec<(String, u64)> {
     let mut counts = BTreeMap::<&str, u64>::new();
-    for reason in operations.iter().filter_map(|operation| reason(&operation.outcome)) {
+    for reason in outcomes.filter_map(Outcome::reason) {
         *counts.entry(reason).or_default() += 1;
     }
     let mut counts: Vec<_> = counts.into_iter().map(|(reason, count)| (reason.to_owned(), count)).collect();

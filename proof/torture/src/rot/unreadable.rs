@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::history::{Call, Operation, Outcome, Step};
+use crate::history::{Operation, Outcome, Step};
 
 /// Keys that are looked for at most.
 const KEYS: usize = 300;
@@ -13,14 +13,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// Says how many of the keys that these calls wrote can be read on no node. Nothing else writes them.
 pub(super) async fn unreadable(cluster: &Cluster, operations: &[Operation]) -> String {
     let done = operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Done { .. }));
-    let steps = done.flat_map(|operation| match &operation.call {
-        Call::Txn { then, .. } => then.as_slice(),
-        Call::SeedWrite { .. } | Call::SeedRead { .. } => &[],
-    });
-    let keys = steps.filter_map(|step| match step {
-        Step::Put { key, .. } => Some(key),
-        Step::Get { .. } | Step::Delete { .. } => None,
-    });
+    let steps = done.flat_map(|operation| operation.call.steps());
+    let keys = steps.filter(|step| matches!(step, Step::Put { .. })).map(Step::key);
     let (mut looked, mut missing) = (0, 0);
     for key in keys.take(KEYS) {
         looked += 1;

@@ -48,8 +48,7 @@ impl Crew {
                 _ => self.books.bank_step(&mut session).await,
             }
             if !self.pause.is_zero() {
-                let time = session.dice.millis(0, most);
-                session.shared.pause(time).await;
+                session.pause(0, most).await;
             }
         }
         Recorded { operations: session.into_operations(), ..Recorded::default() }
@@ -59,12 +58,7 @@ impl Crew {
     pub async fn lock(&self, dice: Dice, wire: impl Wire) -> Recorded {
         let mut session = Session::new(Arc::clone(&self.shared), dice, wire);
         let locked = locks::work(&mut session).await;
-        Recorded {
-            operations: session.into_operations(),
-            holdings: locked.holdings,
-            broken: locked.broken,
-            ..Recorded::default()
-        }
+        Recorded { operations: session.into_operations(), ..locked }
     }
 }
 

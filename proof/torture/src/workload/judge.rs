@@ -90,7 +90,7 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
         return failed(format!("{NOT_SENT}{}", status.message()));
     }
     let message = status.message();
-    let told = format!("{:?} {message}", status.code());
+    let told = words(status);
     // Messages that do not come from the server itself do not begin so.
     let certain = message.starts_with("etcdserver: ")
         && match status.code() {
@@ -123,6 +123,11 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
             | Code::Internal => false,
         };
     if certain { failed(told) } else { unknown(told) }
+}
+
+/// The code and the message of a status, as they are written down.
+pub(super) fn words(status: &Status) -> String {
+    format!("{:?} {}", status.code(), status.message())
 }
 
 /// True if there was no connection over which it could have been sent.

@@ -5,6 +5,7 @@
 
 use tokio::time::Instant;
 
+use super::Recorded;
 use super::session::Session;
 use super::wire::{Granted, Renewal, Wire};
 use crate::history::{Call, Compare, Holding, Outcome, Step, StepResult, keys};
@@ -12,29 +13,17 @@ use crate::history::{Call, Compare, Holding, Outcome, Step, StepResult, keys};
 /// Different locks; few, so that they are contended.
 const LOCKS: usize = 4;
 
-/// The record of a client of locks.
-#[derive(Debug, Default)]
-pub(super) struct Locked {
-    /// The times during which it held a lock.
-    pub(super) holdings: Vec<Holding>,
-    /// Leases that ended before their time.
-    pub(super) broken: Vec<String>,
+/// The promise that is broken if a lease is told to be gone now: nobody but this client could have revoked
+/// it, and it did not.
+fn ended_early(lease: i64, safe_until: Instant) -> Option<String> {
+    let early = safe_until.saturating_duration_since(Instant::now());
+    (!early.is_zero())
+        .then(|| format!("lease {lease} was told to be gone {early:?} before it could have ended"))
 }
 
-impl Locked {
-    /// A lease was told to be gone; nobody but this client could have revoked it, and it did not.
-    fn lease_gone(&mut self, lease: i64, safe_until: Instant) {
-        let early = safe_until.saturating_duration_since(Instant::now());
-        if !early.is_zero() {
-            self.broken
-                .push(format!("lease {lease} was told to be gone {early:?} before it could have ended"));
-        }
-    }
-}
-
-/// A client that does nothing but take locks.
-pub(super) async fn work(session: &mut Session<impl Wire>) -> Locked {
-    let mut locked = Locked::default();
+/// A client that does nothing but take locks. Gives when it held them, and the leases that ended early.
+pub(super) async fn work(session: &mut Session<impl Wire>) -> Recorded {
+    let mut locked = Recorded::default();
     while session.shared.goes_on() {
         let ttl = 2 + session.dice.below(4) as i64;
         let sent = Instant::now();
@@ -45,8 +34,7 @@ pub(super) async fn work(session: &mut Session<impl Wire>) -> Locked {
                 contend(session, lease, sent + lease.ttl, &mut locked).await;
             }
         }
-        let time = session.dice.millis(20, 400);
-        session.shared.pause(time).await;
+        session.pause(20, 400).await;
     }
     locked
 }
@@ -68,7 +56,7 @@ async fn contend(
     session: &mut Session<impl Wire>,
     lease: Granted,
     mut safe_until: Instant,
-    locked: &mut Locked,
+    locked: &mut Recorded,
 ) {
     let lock = format!("{}{}", keys::LOCK, session.dice.below(LOCKS));
     for _ in 0..20 {
@@ -77,17 +65,10 @@ async fn contend(
         }
         let client = session.client;
         let value = format!("v{}", session.shared.new_value());
-        let take = Call::Txn {
-            compares: vec![Compare::CreateRevision { key: lock.clone(), revision: 0 }],
-            then: vec![Step::Put { key: lock.clone(), value, lease: Some(lease.id) }],
-            otherwise: if session.dice.chance(50) {
-                vec![Step::Get { key: lock.clone() }]
-            } else {
-                Vec::new()
-            },
-            local: false,
-        };
-        match session.call(take).await {
+        let is_free = Compare::CreateRevision { key: lock.clone(), revision: 0 };
+        let put = Step::Put { key: lock.clone(), value, lease: Some(lease.id) };
+        let otherwise = if session.dice.chance(50) { vec![Step::get(&lock)] } else { Vec::new() };
+        match session.call(Call::txn(vec![is_free], vec![put], otherwise)).await {
             Outcome::Done { revision, succeeded: true, .. } => {
                 let from = Instant::now();
                 let key = lock.clone();
@@ -102,14 +83,13 @@ async fn contend(
             | Outcome::SeedWritten
             | Outcome::SeedFound { .. } => {}
         }
-        let time = session.dice.millis(20, 200);
-        session.shared.pause(time).await;
+        session.pause(20, 200).await;
         if safe_until.saturating_duration_since(Instant::now()) < lease.ttl / 2 {
             let sent = Instant::now();
             match session.keep_alive(lease.id).await {
                 Renewal::Renewed(ttl) => safe_until = safe_until.max(sent + ttl),
                 Renewal::Gone => {
-                    locked.lease_gone(lease.id, safe_until);
+                    locked.broken.extend(ended_early(lease.id, safe_until));
                     return;
                 }
                 Renewal::Unknown => {}
@@ -122,17 +102,11 @@ async fn contend(
 }
 
 /// Takes a lock of etcd's lock service under a lease, waiting for its turn.
-async fn queue(session: &mut Session<impl Wire>, lease: Granted, safe_until: Instant, locked: &mut Locked) {
+async fn queue(session: &mut Session<impl Wire>, lease: Granted, safe_until: Instant, locked: &mut Recorded) {
     let lock = format!("{}{}", keys::MUTEX, session.dice.below(LOCKS));
     if let Some(key) = session.acquire(&lock, lease.id).await {
         // Its place in the queue is the revision at which its key came to be.
-        let reading = Call::Txn {
-            compares: Vec::new(),
-            then: vec![Step::Get { key: key.clone() }],
-            otherwise: Vec::new(),
-            local: false,
-        };
-        if let Outcome::Done { results, .. } = session.call(reading).await
+        if let Outcome::Done { results, .. } = session.call(Call::one(Step::get(&key))).await
             && let Some(StepResult::Got(Some(record))) = results.first()
         {
             let (from, client) = (Instant::now(), session.client);
@@ -149,7 +123,7 @@ async fn queue(session: &mut Session<impl Wire>, lease: Granted, safe_until: Ins
 }
 
 /// Holds a lock for a while, keeping its lease alive, and gives it up.
-async fn hold(session: &mut Session<impl Wire>, mut held: Held, client: u32, locked: &mut Locked) {
+async fn hold(session: &mut Session<impl Wire>, mut held: Held, client: u32, locked: &mut Recorded) {
     // Some for so long that a leader which nobody hears meanwhile takes the lease to be over.
     let (least, most) = if session.dice.chance(30) { (5_000, 15_000) } else { (50, 5_000) };
     let wished = held.from + session.dice.millis(least, most);
@@ -172,7 +146,7 @@ async fn hold(session: &mut Session<impl Wire>, mut held: Held, client: u32, loc
             Ok(Renewal::Renewed(ttl)) => held.safe_until = held.safe_until.max(sent + ttl),
             Ok(Renewal::Gone) => {
                 lost = Some(Instant::now());
-                locked.lease_gone(held.lease, held.safe_until);
+                locked.broken.extend(ended_early(held.lease, held.safe_until));
                 break;
             }
             Ok(Renewal::Unknown) | Err(_) => {}
@@ -202,13 +176,8 @@ async fn give_up(session: &mut Session<impl Wire>, held: &Held) {
             if held.key == held.lock {
                 // The lock may be somebody else's by now, so it is deleted only if it is not.
                 let is_own = Compare::CreateRevision { key: held.key.clone(), revision: held.fencing };
-                let release = Call::Txn {
-                    compares: vec![is_own],
-                    then: vec![Step::Delete { key: held.key.clone() }],
-                    otherwise: Vec::new(),
-                    local: false,
-                };
-                session.call(release).await;
+                let delete = Step::Delete { key: held.key.clone() };
+                session.call(Call::txn(vec![is_own], vec![delete], Vec::new())).await;
             } else {
                 session.release(&held.key).await;
             }

@@ -40,7 +40,7 @@ pub use self::stock::stock;
 pub use self::users::User;
 pub use self::wire::{Granted, Renewal, Wire};
 pub use crate::cluster::Endpoint;
-use crate::history::{History, Holding, NodeState, Operation, Outcome, WatchLog, WatchNote, Way};
+use crate::history::{History, Holding, NodeState, Operation, WatchLog, WatchNote, Way};
 use crate::record::Clock;
 
 /// How much of what is done: numbers that stand to each other as the calls shall.
@@ -176,15 +176,12 @@ impl Clients {
             watchers.push(tokio::spawn(watcher));
         }
         let mut workers = Vec::new();
-        for _ in 0..options.clients {
+        for number in 0..options.clients + options.lockers {
             let (crew, network) = (Arc::clone(&crew), Network::new(Arc::clone(&shared)));
-            let dice = dice.fork();
-            workers.push(tokio::spawn(async move { crew.work(dice, network).await }));
-        }
-        for _ in 0..options.lockers {
-            let (crew, network) = (Arc::clone(&crew), Network::new(Arc::clone(&shared)));
-            let dice = dice.fork();
-            workers.push(tokio::spawn(async move { crew.lock(dice, network).await }));
+            let (dice, takes_locks) = (dice.fork(), number >= options.clients);
+            workers.push(tokio::spawn(async move {
+                if takes_locks { crew.lock(dice, network).await } else { crew.work(dice, network).await }
+            }));
         }
         for _ in 0..options.casual_watchers {
             let watching = watch::casual(Arc::clone(&shared), dice.fork());
@@ -192,7 +189,7 @@ impl Clients {
                 async move { Recorded { watches: watching.await, ..Recorded::default() } },
             ));
         }
-        let bank_total = (options.clients > 0 && options.weights.bank > 0).then_some(txns::BANK_TOTAL);
+        let bank_total = crew.bank_total().filter(|_| options.clients > 0);
         let recorded = Recorded { bank_total, ..Recorded::default() };
         let patience = options.patience;
         Self { shared, endpoints, phase, workers, watchers, patience, recorded }
@@ -260,17 +257,10 @@ impl Clients {
 
 /// Answers that no call of these workloads may get, each kind once.
 fn strange_answers(recorded: &Recorded) -> Vec<String> {
-    let answers = recorded.operations.iter().filter_map(|operation| match &operation.outcome {
-        Outcome::Failed { reason } | Outcome::Unknown { reason } => Some(reason),
-        Outcome::Done { .. } | Outcome::SeedWritten | Outcome::SeedFound { .. } => None,
-    });
-    let notes = recorded.watches.iter().flat_map(|watch| &watch.notes).filter_map(|note| match note {
-        WatchNote::Lost { reason, .. } => Some(reason),
-        WatchNote::Opened { .. }
-        | WatchNote::Events { .. }
-        | WatchNote::Progress { .. }
-        | WatchNote::Compacted { .. } => None,
-    });
+    let answers = recorded.operations.iter().filter_map(|operation| operation.outcome.reason());
+    let notes = recorded.watches.iter().flat_map(|watch| &watch.notes);
+    let notes =
+        notes.filter_map(|note| if let WatchNote::Lost { reason, .. } = note { Some(reason) } else { None });
     // Malformed requests are none of what clients send, so being told of one is strange, too.
     let is_strange = |reason: &&String| {
         ["strange ", "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))

@@ -1,6 +1,7 @@
 //! The way to nodes over the network: HTTP, gRPC, and the seed's calls.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,12 +22,12 @@ use tonic::transport::Channel;
 use super::over_grpc::{Calls, Form};
 use super::over_http::{self, Freshness, Route};
 use super::rights::{Change, Changed, Host};
-use super::session::Shared;
+use super::session::{Session, Shared};
 use super::users::{Badge, User};
 use super::watch::{self, Wish};
 use super::wire::{Granted, Renewal, Wire};
 use super::{Endpoint, judge, over_grpc};
-use crate::history::{Call, NodeId, Outcome, Way};
+use crate::history::{Call, Outcome, Way};
 
 /// See [`Network::repeats`].
 const REPEATS: usize = 10;
@@ -35,16 +36,12 @@ const LOGINS: usize = 20;
 /// Times that a write under an idempotency key is made at most.
 const ATTEMPTS: usize = 3;
 
-/// The connections of a client to one node.
-struct Node {
-    http: Link,
-    grpc: Option<(String, Channel)>,
-}
-
 /// The connections of a client.
 pub(super) struct Network {
     shared: Arc<Shared>,
-    nodes: BTreeMap<NodeId, Node>,
+    /// By the address to which they lead.
+    links: BTreeMap<String, Link>,
+    channels: BTreeMap<String, Channel>,
     user: Option<User>,
     /// Of its last login.
     token: Option<String>,
@@ -57,10 +54,16 @@ impl Network {
         Self::of(shared, User::Worker)
     }
 
+    /// A client like most, with connections of its own.
+    pub(super) fn session(shared: &Arc<Shared>, dice: Dice) -> Session<Self> {
+        Session::new(Arc::clone(shared), dice, Self::new(Arc::clone(shared)))
+    }
+
     /// The way of another user, if nodes ask who calls.
     pub(super) fn of(shared: Arc<Shared>, user: User) -> Self {
         let user = shared.user(user);
-        Self { shared, nodes: BTreeMap::new(), user, token: None, repeats: REPEATS }
+        let (links, channels) = (BTreeMap::new(), BTreeMap::new());
+        Self { shared, links, channels, user, token: None, repeats: REPEATS }
     }
 
     #[cfg(test)]
@@ -69,56 +72,39 @@ impl Network {
         self
     }
 
+    /// Makes a call over HTTP. Some writes go under an idempotency key to one node after another, until the
+    /// outcome is known or they were tried often enough. All attempts are one call, which is promised to be
+    /// carried out once at most.
     async fn over_http(&mut self, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome {
         let freshness = if dice.chance(25) { Freshness::Leased } else { Freshness::Confirmed };
         let plain = dice.chance(65);
-        let (route, question) = over_http::question(call, plain, freshness);
-        if !call.only_reads() && dice.chance(self.repeats) {
-            return self.over_http_repeatedly(endpoint, call, route, question, dice).await;
+        let (route, mut question) = over_http::question(call, plain, freshness);
+        let is_repeated = !call.only_reads() && dice.chance(self.repeats);
+        if is_repeated {
+            let token = format!("{:016x}-{}", dice.next(), self.shared.new_value());
+            question = question.with("idempotency-key", token);
         }
-        self.over_http_once(endpoint, call, route, question).await
-    }
-
-    async fn over_http_once(
-        &mut self,
-        endpoint: &Endpoint,
-        call: &Call,
-        route: Route,
-        question: Question,
-    ) -> Outcome {
-        match self.ask(endpoint, question).await {
-            Ok(answer) => over_http::outcome(call, route, &answer),
-            Err(trouble) => judge::trouble(&trouble),
-        }
-    }
-
-    /// Makes a write under an idempotency key, at one node after another, until the outcome
-    /// is known or it was tried often enough. All attempts are one call, which is promised to
-    /// be carried out once at most.
-    async fn over_http_repeatedly(
-        &mut self,
-        endpoint: &Endpoint,
-        call: &Call,
-        route: Route,
-        question: Question,
-        dice: &mut Dice,
-    ) -> Outcome {
-        let token = format!("{:016x}-{}", dice.next(), self.shared.new_value());
-        let question = question.with("idempotency-key", token);
-        let mut outcome = self.over_http_once(endpoint, call, route, question.clone()).await;
+        let mut outcome = self.attempt(endpoint, call, route, &question).await;
         for _ in 1..ATTEMPTS {
-            if !matches!(outcome, Outcome::Unknown { .. }) {
+            if !is_repeated || !outcome.is_unknown() {
                 break;
             }
             self.shared.rest(dice).await;
             let Some(endpoint) = self.shared.any_endpoint(dice) else { break };
-            let told = self.over_http_once(&endpoint, call, route, question.clone()).await;
+            let told = self.attempt(&endpoint, call, route, &question).await;
             // That this attempt did nothing says nothing of the ones before it.
             if !matches!(told, Outcome::Failed { .. }) {
                 outcome = told;
             }
         }
         outcome
+    }
+
+    async fn attempt(&mut self, to: &Endpoint, call: &Call, route: Route, question: &Question) -> Outcome {
+        match self.ask(to, question.clone()).await {
+            Ok(answer) => over_http::outcome(call, route, &answer),
+            Err(trouble) => judge::trouble(&trouble),
+        }
     }
 
     async fn over_grpc(&mut self, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome {
@@ -157,35 +143,20 @@ impl Network {
     }
 
     async fn ask(&mut self, endpoint: &Endpoint, question: Question) -> Result<http::Answer, Trouble> {
-        let (limit, question) = (self.shared.limit, question.by(self.authorization()));
-        self.node(endpoint).http.send(question, limit).await
+        let question = question.by(self.authorization());
+        let link = self
+            .links
+            .entry(endpoint.http.clone())
+            .or_insert_with_key(|addr| Link::new(addr, &self.shared.dialer));
+        link.send(question, self.shared.limit).await
     }
 
     fn channel(&mut self, endpoint: &Endpoint) -> Result<Calls, tonic::transport::Error> {
-        let badge = Badge::of(self.authorization().as_deref());
-        Ok(InterceptedService::new(self.plain_channel(endpoint)?, badge))
-    }
-
-    fn plain_channel(&mut self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        let shared = Arc::clone(&self.shared);
-        let node = self.node(endpoint);
-        if let Some((addr, channel)) = &node.grpc
-            && *addr == endpoint.grpc
-        {
-            return Ok(channel.clone());
-        }
-        let channel = over_grpc::channel(&endpoint.grpc, &shared.dialer)?;
-        node.grpc = Some((endpoint.grpc.clone(), channel.clone()));
-        Ok(channel)
-    }
-
-    fn node(&mut self, endpoint: &Endpoint) -> &mut Node {
-        let link = || Link::new(&endpoint.http, &self.shared.dialer);
-        let node = self.nodes.entry(endpoint.node).or_insert_with(|| Node { http: link(), grpc: None });
-        if node.http.addr() != endpoint.http {
-            node.http = link();
-        }
-        node
+        let channel = match self.channels.entry(endpoint.grpc.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(over_grpc::channel(&endpoint.grpc, &self.shared.dialer)?),
+        };
+        Ok(InterceptedService::new(channel.clone(), Badge::of(self.authorization().as_deref())))
     }
 }
 
@@ -196,13 +167,8 @@ fn seconds(number: i64) -> Option<Duration> {
 impl Wire for Network {
     fn choose_way(&mut self, call: &Call, dice: &mut Dice) -> Way {
         match call {
-            Call::Txn { .. } => {
-                if dice.chance(50) {
-                    Way::Http
-                } else {
-                    Way::Grpc
-                }
-            }
+            Call::Txn { .. } if dice.chance(50) => Way::Http,
+            Call::Txn { .. } => Way::Grpc,
             Call::SeedWrite { .. } | Call::SeedRead { .. } => Way::Seed,
         }
     }

@@ -81,7 +81,7 @@ pub(super) async fn call(channel: Calls, call: &Call, form: Form, limit: Duratio
     let Call::Txn { compares, then, otherwise, local } = call else {
         return Outcome::Failed { reason: "not sent: the seed's calls are none of etcd's".to_owned() };
     };
-    let kv = KvClient::new(channel);
+    let mut kv = KvClient::new(channel);
     let answer = async {
         if form == Form::Plain
             && compares.is_empty()
@@ -90,12 +90,18 @@ pub(super) async fn call(channel: Calls, call: &Call, form: Form, limit: Duratio
         {
             return ask_plainly(kv, step, *local).await;
         }
-        let request = pb::TxnRequest {
+        let mut request = pb::TxnRequest {
             compare: compares.iter().map(condition).collect(),
             success: then.iter().map(|step| operation(step, *local)).collect(),
             failure: otherwise.iter().map(|step| operation(step, *local)).collect(),
         };
-        ask(kv, request, form == Form::Nested, then, otherwise).await
+        if form == Form::Nested {
+            let inside = pb::RequestOp { request: Some(Request::RequestTxn(request)) };
+            request = pb::TxnRequest { success: vec![inside], ..Default::default() };
+        }
+        let answer = kv.txn(request).await?.into_inner();
+        let answer = if form == Form::Nested { inner(answer) } else { Some(answer) };
+        Ok(answer.and_then(|answer| done(then, otherwise, &answer)))
     };
     match timeout(limit, answer).await {
         Ok(Ok(Some(outcome))) => outcome,
@@ -105,22 +111,10 @@ pub(super) async fn call(channel: Calls, call: &Call, form: Form, limit: Duratio
     }
 }
 
-async fn ask(
-    mut kv: KvClient<Calls>,
-    request: pb::TxnRequest,
-    is_nested: bool,
-    then: &[Step],
-    otherwise: &[Step],
-) -> Result<Option<Outcome>, Status> {
-    if !is_nested {
-        let answer = kv.txn(request).await?.into_inner();
-        return Ok(done(then, otherwise, &answer));
-    }
-    let inside = pb::RequestOp { request: Some(Request::RequestTxn(request)) };
-    let answer = kv.txn(pb::TxnRequest { success: vec![inside], ..Default::default() }).await?.into_inner();
-    let told = answer.responses.into_iter().next().and_then(|told| told.response);
-    let Some(Response::ResponseTxn(inner)) = told else { return Ok(None) };
-    Ok(done(then, otherwise, &pb::TxnResponse { header: answer.header, ..inner }))
+/// The answer to the transaction inside another one, with the header of the outer one.
+fn inner(outer: pb::TxnResponse) -> Option<pb::TxnResponse> {
+    let Response::ResponseTxn(inner) = outer.responses.into_iter().next()?.response? else { return None };
+    Some(pb::TxnResponse { header: outer.header, ..inner })
 }
 
 async fn ask_plainly(mut kv: KvClient<Calls>, step: &Step, local: bool) -> Result<Option<Outcome>, Status> {
@@ -138,11 +132,7 @@ async fn ask_plainly(mut kv: KvClient<Calls>, step: &Step, local: bool) -> Resul
             (answer.header, Some(StepResult::Deleted(answer.deleted)))
         }
     };
-    Ok(header.zip(result).map(|(header, result)| Outcome::Done {
-        revision: header.revision,
-        succeeded: true,
-        results: vec![result],
-    }))
+    Ok(header.zip(result).map(|(header, result)| Outcome::of_step(header.revision, result)))
 }
 
 fn bytes(text: &str) -> Bytes {

@@ -73,7 +73,7 @@ fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(
         _ => return None,
     };
     let path = format!("/v1/kv/{}", step.key());
-    let (route, question) = match step {
+    let (route, mut question) = match step {
         // A condition of a get means something else.
         Step::Get { .. } if condition.is_some() => return None,
         Step::Get { .. } => {
@@ -84,15 +84,10 @@ fn own_route(compares: &[Compare], then: &[Step], consistency: &str) -> Option<(
             (Route::Put, Question::new(Method::PUT, path).with_body(value.clone()))
         }
         // Only a key that exists can be deleted under a condition.
-        Step::Delete { .. } if condition.as_ref().is_some_and(|(name, _)| *name != "if-match") => {
-            return None;
-        }
+        Step::Delete { .. } if matches!(condition, Some(("if-none-match", _))) => return None,
         Step::Delete { .. } => (Route::Delete, Question::new(Method::DELETE, path)),
     };
-    let question = match condition {
-        Some((name, value)) => question.with(name, value),
-        None => question,
-    };
+    question.headers.extend(condition);
     Some((route, question))
 }
 
@@ -103,16 +98,13 @@ fn txn(
     otherwise: &[Step],
     consistency: &str,
 ) -> (Route, Question) {
-    let compare = |compare: &Compare| match compare {
-        Compare::ModRevision { key, revision } => {
-            json!({ "key": key, "target": "mod_revision", "relation": "=", "number": revision })
-        }
-        Compare::CreateRevision { key, revision } => {
-            json!({ "key": key, "target": "create_revision", "relation": "=", "number": revision })
-        }
-        Compare::Value { key, value } => {
-            json!({ "key": key, "target": "value", "relation": "=", "value": value })
-        }
+    let compare = |compare: &Compare| {
+        let (target, field, operand) = match compare {
+            Compare::ModRevision { revision, .. } => ("mod_revision", "number", json!(revision)),
+            Compare::CreateRevision { revision, .. } => ("create_revision", "number", json!(revision)),
+            Compare::Value { value, .. } => ("value", "value", json!(value)),
+        };
+        json!({ "key": compare.key(), "target": target, "relation": "=", field: operand })
     };
     let step = |step: &Step| match step {
         Step::Get { key } => json!({ "get": { "key": key } }),
@@ -155,10 +147,6 @@ pub(super) fn outcome(call: &Call, route: Route, answer: &Answer) -> Outcome {
     })
 }
 
-fn done(revision: i64, result: StepResult) -> Outcome {
-    Outcome::Done { revision, succeeded: true, results: vec![result] }
-}
-
 fn got(answer: &Answer) -> Option<Outcome> {
     let revision = answer.number("x-kvorum-revision")?;
     let record = match answer.status {
@@ -172,7 +160,7 @@ fn got(answer: &Answer) -> Option<Outcome> {
         404 if answer.code().as_deref() == Some("not_found") => None,
         _ => return None,
     };
-    Some(done(revision, StepResult::Got(record)))
+    Some(Outcome::of_step(revision, StepResult::Got(record)))
 }
 
 /// Of a condition that did not hold, which is an answer as good as any.
@@ -186,7 +174,7 @@ fn condition_failed(answer: &Answer) -> Option<Outcome> {
 
 fn put(answer: &Answer) -> Option<Outcome> {
     match answer.status {
-        200 | 201 => Some(done(number(&answer.json(), "revision")?, StepResult::Put)),
+        200 | 201 => Some(Outcome::of_step(number(&answer.json(), "revision")?, StepResult::Put)),
         _ => condition_failed(answer),
     }
 }
@@ -196,7 +184,7 @@ fn deleted(answer: &Answer) -> Option<Outcome> {
         return condition_failed(answer);
     }
     let body = answer.json();
-    Some(done(number(&body, "revision")?, StepResult::Deleted(number(&body, "deleted")?)))
+    Some(Outcome::of_step(number(&body, "revision")?, StepResult::Deleted(number(&body, "deleted")?)))
 }
 
 fn number(of: &Value, name: &str) -> Option<i64> {
@@ -305,20 +293,20 @@ mod tests {
             .with("x-kvorum-lease", "-4");
         let record =
             Record { value: "v".to_owned(), create_revision: 5, mod_revision: 7, version: 2, lease: -4 };
-        assert_eq!(outcome(&read, Route::Get, &answer), done(9, StepResult::Got(Some(record))));
+        assert_eq!(outcome(&read, Route::Get, &answer), Outcome::of_step(9, StepResult::Got(Some(record))));
         let absent = Answer::of(404, r#"{"error":{"code":"not_found","details":{"revision":9}}}"#);
         let absent = absent.with("x-kvorum-revision", "9");
-        assert_eq!(outcome(&read, Route::Get, &absent), done(9, StepResult::Got(None)));
+        assert_eq!(outcome(&read, Route::Get, &absent), Outcome::of_step(9, StepResult::Got(None)));
 
         let write = call(vec![at(7)], vec![set()], vec![]);
         let created = Answer::of(201, r#"{"revision":7,"created":true,"version":1}"#);
-        assert_eq!(outcome(&write, Route::Put, &created), done(7, StepResult::Put));
+        assert_eq!(outcome(&write, Route::Put, &created), Outcome::of_step(7, StepResult::Put));
         let other = r#"{"error":{"code":"condition_failed","details":{"mod_revision":0,"revision":9}}}"#;
         let lost = Outcome::Done { revision: 9, succeeded: false, results: Vec::new() };
         assert_eq!(outcome(&write, Route::Put, &Answer::of(412, other)), lost);
         assert_eq!(outcome(&write, Route::Delete, &Answer::of(412, other)), lost);
         let gone = Answer::of(200, r#"{"revision":8,"deleted":1}"#);
-        assert_eq!(outcome(&write, Route::Delete, &gone), done(8, StepResult::Deleted(1)));
+        assert_eq!(outcome(&write, Route::Delete, &gone), Outcome::of_step(8, StepResult::Deleted(1)));
     }
 
     #[test]

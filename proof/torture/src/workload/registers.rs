@@ -98,42 +98,23 @@ pub(super) fn new_value(session: &Session<impl Wire>) -> String {
 
 fn choose<W: Wire>(session: &mut Session<W>, memory: &Memory, key: &str) -> Call {
     let own = || key.to_owned();
-    let put = |session: &Session<W>| Step::Put { key: own(), value: new_value(session), lease: None };
+    let unchanged = Compare::ModRevision { key: own(), revision: memory.revision(key) };
+    let same_value = match memory.value(key) {
+        Some(value) => Compare::Value { key: own(), value: value.to_owned() },
+        None => Compare::CreateRevision { key: own(), revision: 0 },
+    };
+    let (compare, then) = match session.dice.below(100) {
+        0..24 => return Call::one(Step::put(key, new_value(session))),
+        24..52 => return Call::read(&[own()], false),
+        52..60 => return Call::read(&[own()], true),
+        60..78 => (unchanged, Step::put(key, new_value(session))),
+        78..90 => (same_value, Step::put(key, new_value(session))),
+        90..94 => (unchanged, Step::Delete { key: own() }),
+        _ => return Call::one(Step::Delete { key: own() }),
+    };
     // Half of the compares read if they do not hold; the others can go by a call of their own.
-    let otherwise = |session: &mut Session<W>| {
-        if session.dice.chance(50) { vec![Step::Get { key: own() }] } else { Vec::new() }
-    };
-    let plain =
-        |step: Step, local: bool| Call::Txn { compares: vec![], then: vec![step], otherwise: vec![], local };
-    let conditional = |session: &mut Session<W>, compare: Compare, then: Step| Call::Txn {
-        compares: vec![compare],
-        then: vec![then],
-        otherwise: otherwise(session),
-        local: false,
-    };
-    match session.dice.below(100) {
-        0..24 => plain(put(session), false),
-        24..52 => plain(Step::Get { key: own() }, false),
-        52..60 => plain(Step::Get { key: own() }, true),
-        60..78 => {
-            let compare = Compare::ModRevision { key: own(), revision: memory.revision(key) };
-            let then = put(session);
-            conditional(session, compare, then)
-        }
-        78..90 => {
-            let compare = match memory.value(key) {
-                Some(value) => Compare::Value { key: own(), value: value.to_owned() },
-                None => Compare::CreateRevision { key: own(), revision: 0 },
-            };
-            let then = put(session);
-            conditional(session, compare, then)
-        }
-        90..94 => {
-            let compare = Compare::ModRevision { key: own(), revision: memory.revision(key) };
-            conditional(session, compare, Step::Delete { key: own() })
-        }
-        _ => plain(Step::Delete { key: own() }, false),
-    }
+    let otherwise = if session.dice.chance(50) { vec![Step::get(key)] } else { Vec::new() };
+    Call::txn(vec![compare], vec![then], otherwise)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 //! Each round has keys and a role of its own. So a change of the rules of which nobody heard whether
 //! it was made, and which is made later, concerns no other round.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,14 +56,10 @@ pub enum Changed {
 }
 
 /// Somebody who may do everything.
+#[expect(async_fn_in_trait, reason = "as for `Wire`")]
 pub trait Host: Wire {
     /// Changes users and roles; tried once.
-    fn change(
-        &mut self,
-        endpoint: &Endpoint,
-        change: &Change,
-        dice: &mut Dice,
-    ) -> impl Future<Output = Changed>;
+    async fn change(&mut self, endpoint: &Endpoint, change: &Change, dice: &mut Dice) -> Changed;
 }
 
 /// The calls of a guest, and the values that it was told while it watched, with the time of each.
@@ -137,8 +132,7 @@ async fn visit(mut session: Session<impl Wire>, invited: watch::Receiver<Option<
             let call = choose(&mut session, &prefix);
             session.call(call).await;
         }
-        let pause = session.dice.millis(1, PAUSE);
-        session.shared.pause(pause).await;
+        session.pause(1, PAUSE).await;
         if !session.shared.goes_on() {
             // The host is about to notice it too.
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -151,16 +145,14 @@ fn choose(session: &mut Session<impl Wire>, prefix: &str) -> Call {
     let mut key = || format!("{prefix}{}", session.dice.below(KEYS));
     let (key, other) = (key(), key());
     let value = format!("v{}", session.shared.new_value());
-    let get = Step::Get { key: key.clone() };
-    let put = Step::Put { key: key.clone(), value, lease: None };
-    let txn = |compares, then, otherwise| Call::Txn { compares, then, otherwise, local: false };
+    let (get, put) = (Step::get(&key), Step::put(&key, value));
     match session.dice.below(100) {
-        0..30 => txn(Vec::new(), vec![get], Vec::new()),
-        30..40 => Call::Txn { compares: Vec::new(), then: vec![get], otherwise: Vec::new(), local: true },
-        40..65 => txn(Vec::new(), vec![put], Vec::new()),
-        65..80 => txn(Vec::new(), vec![Step::Get { key: other }, put], Vec::new()),
-        80..90 => txn(vec![Compare::CreateRevision { key: other, revision: 0 }], vec![put], vec![get]),
-        _ => txn(Vec::new(), vec![get, Step::Get { key: other }], Vec::new()),
+        0..30 => Call::one(get),
+        30..40 => Call::read(&[key], true),
+        40..65 => Call::one(put),
+        65..80 => Call::txn(Vec::new(), vec![Step::get(other), put], Vec::new()),
+        80..90 => Call::txn(vec![Compare::CreateRevision { key: other, revision: 0 }], vec![put], vec![get]),
+        _ => Call::read(&[key, other], false),
     }
 }
 
@@ -178,11 +170,6 @@ impl<H: Host> Hosting<H> {
         self.session.shared.clock.now()
     }
 
-    async fn pause(&mut self, least: usize, most: usize) {
-        let pause = self.session.dice.millis(least, most);
-        self.session.shared.pause(pause).await;
-    }
-
     /// Makes a change however often it must be tried. Answers whether no attempt is left that may yet
     /// be carried out; `None` if there is no time for more.
     async fn insist(&mut self, change: &Change) -> Option<bool> {
@@ -196,7 +183,7 @@ impl<H: Host> Hosting<H> {
                 Changed::No => {}
                 Changed::Unknown => is_certain = false,
             }
-            self.pause(10, 200).await;
+            self.session.pause(10, 200).await;
         }
     }
 
@@ -205,21 +192,16 @@ impl<H: Host> Hosting<H> {
         let name = format!("{:016x}", self.session.dice.next());
         let prefix = format!("{}{name}/", keys::GUEST);
         let role = format!("guests-{name}");
+        let grant_keys = Change::GrantKeys(role.clone(), prefix.clone());
+        let grant_role = Change::GrantRole(role.clone());
         let (give, take) = if self.session.dice.chance(50) {
-            (
-                Change::GrantKeys(role.clone(), prefix.clone()),
-                Change::RevokeKeys(role.clone(), prefix.clone()),
-            )
+            (&grant_keys, Change::RevokeKeys(role.clone(), prefix.clone()))
         } else {
-            (Change::GrantRole(role.clone()), Change::RevokeRole(role.clone()))
+            (&grant_role, Change::RevokeRole(role.clone()))
         };
         let mut is_given = true;
-        for change in [
-            Change::AddRole(role.clone()),
-            Change::GrantKeys(role.clone(), prefix.clone()),
-            Change::GrantRole(role.clone()),
-        ] {
-            is_given &= self.insist(&change).await?;
+        for change in [&Change::AddRole(role.clone()), &grant_keys, &grant_role] {
+            is_given &= self.insist(change).await?;
         }
         invite.send_replace(Some(prefix.clone()));
         self.leave(&prefix, 200, 1_500).await;
@@ -227,7 +209,7 @@ impl<H: Host> Hosting<H> {
         let is_taken = self.insist(&take).await?;
         let from = self.now();
         let written = self.write(&prefix).await;
-        self.pause(50, 1_000).await;
+        self.session.pause(50, 1_000).await;
         // One that may be given once more, by an attempt that is still on its way, forbids nothing.
         if is_given {
             self.compare(&written).await;
@@ -235,7 +217,7 @@ impl<H: Host> Hosting<H> {
             self.bans.push(Ban { prefix: prefix.clone(), from, until, written });
         }
 
-        self.insist(&give).await?;
+        self.insist(give).await?;
         if is_taken {
             self.leave(&prefix, 50, 700).await;
         }
@@ -245,7 +227,7 @@ impl<H: Host> Hosting<H> {
     /// Lets the guests use the keys for a while.
     async fn leave(&mut self, prefix: &str, least: usize, most: usize) {
         let from = self.now();
-        self.pause(least, most).await;
+        self.session.pause(least, most).await;
         self.leaves.push(Leave { prefix: prefix.to_owned(), from, until: self.now() });
     }
 
@@ -254,8 +236,7 @@ impl<H: Host> Hosting<H> {
         let mut written = Vec::new();
         for number in 0..KEYS {
             let (key, value) = (format!("{prefix}{number}"), format!("v{}", self.session.shared.new_value()));
-            let step = Step::Put { key: key.clone(), value: value.clone(), lease: None };
-            if let Outcome::Done { .. } = self.session.call(one(step)).await {
+            if let Outcome::Done { .. } = self.session.call(Call::one(Step::put(&key, value.clone()))).await {
                 written.push((key, value));
             }
         }
@@ -265,8 +246,7 @@ impl<H: Host> Hosting<H> {
     /// Demands that the keys still have the values that were written.
     async fn compare(&mut self, written: &[(String, String)]) {
         for (key, value) in written {
-            let Outcome::Done { results, .. } = self.session.call(one(Step::Get { key: key.clone() })).await
-            else {
+            let Outcome::Done { results, .. } = self.session.call(Call::one(Step::get(key))).await else {
                 continue;
             };
             let found = results.first();
@@ -279,24 +259,14 @@ impl<H: Host> Hosting<H> {
     }
 }
 
-fn one(step: Step) -> Call {
-    Call::Txn { compares: Vec::new(), then: vec![step], otherwise: Vec::new(), local: false }
-}
-
 /// The calls of guests that broke a promise.
 fn judge(visits: &[Operation], bans: &[Ban], leaves: &[Leave]) -> Vec<String> {
     let mut broken = Vec::new();
     for visit in visits {
         let Operation { begun, ended, node, .. } = visit;
+        let is_local = matches!(visit.call, Call::Txn { local: true, .. });
         for ban in bans.iter().filter(|ban| is_about(&visit.call, &ban.prefix) && *ended <= ban.until) {
-            let is_local = matches!(visit.call, Call::Txn { local: true, .. });
-            let results = match &visit.outcome {
-                Outcome::Done { results, .. } => results,
-                Outcome::SeedWritten
-                | Outcome::SeedFound { .. }
-                | Outcome::Failed { .. }
-                | Outcome::Unknown { .. } => continue,
-            };
+            let Outcome::Done { results, .. } = &visit.outcome else { continue };
             if !is_local && *begun >= ban.from {
                 broken.push(format!(
                     "node {node} carried out what began {:?} after the right to it had been taken away: {:?}",
@@ -316,7 +286,6 @@ fn judge(visits: &[Operation], bans: &[Ban], leaves: &[Leave]) -> Vec<String> {
         let has_leave = |leave: &Leave| {
             is_about(&visit.call, &leave.prefix) && *begun >= leave.from && *ended <= leave.until
         };
-        let is_local = matches!(visit.call, Call::Txn { local: true, .. });
         if is_denied(&visit.outcome) && !is_local && leaves.iter().any(has_leave) {
             broken.push(format!("node {node} refused what was allowed: {:?}", visit.call));
         }
@@ -380,7 +349,7 @@ mod tests {
     const PREFIX: &str = "reg/guest/1/";
 
     fn visit(begun: Nanos, ended: Nanos, step: Step, outcome: Outcome) -> Operation {
-        Operation { client: 1, node: 1, way: Way::Grpc, begun, ended, call: one(step), outcome }
+        Operation { client: 1, node: 1, way: Way::Grpc, begun, ended, call: Call::one(step), outcome }
     }
 
     fn get() -> Step {

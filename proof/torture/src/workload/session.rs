@@ -113,8 +113,7 @@ impl Shared {
 
     /// The pause of a client that was told nothing good.
     pub(super) async fn rest(&self, dice: &mut Dice) {
-        let time = dice.millis(30, 150);
-        self.pause(time).await;
+        self.pause(dice.millis(30, 150)).await;
     }
 
     /// Waits, but no longer than the clients work.
@@ -151,6 +150,11 @@ impl<W: Wire> Session<W> {
         Self { shared, dice, client, wire, operations: Vec::new(), avoided: None, insists }
     }
 
+    /// Waits for at least `from` and less than `to` milliseconds, but no longer than the clients work.
+    pub(super) async fn pause(&mut self, from: usize, to: usize) {
+        self.shared.pause(self.dice.millis(from, to)).await;
+    }
+
     /// All that it did.
     pub(super) fn into_operations(self) -> Vec<Operation> {
         self.operations
@@ -171,17 +175,9 @@ impl<W: Wire> Session<W> {
         let begun = self.shared.clock.now();
         let outcome = self.wire.call(way, endpoint, &call, &mut self.dice).await;
         let ended = self.shared.clock.now();
-        let told = outcome.clone();
-        self.operations.push(Operation {
-            client: self.client,
-            node: endpoint.node,
-            way,
-            begun,
-            ended,
-            call,
-            outcome,
-        });
-        match &told {
+        let (client, node) = (self.client, endpoint.node);
+        self.operations.push(Operation { client, node, way, begun, ended, call, outcome: outcome.clone() });
+        match &outcome {
             Outcome::Done { revision, .. } => {
                 self.shared.newest.fetch_max(*revision, Ordering::Relaxed);
             }
@@ -189,17 +185,17 @@ impl<W: Wire> Session<W> {
             // A client that is refused in no time must not fill the history with refusals.
             Outcome::Failed { reason } => {
                 if reason.starts_with(judge::NOT_SENT) {
-                    self.avoid(endpoint.node);
+                    self.avoid(node);
                 }
-                self.rest().await;
+                self.shared.rest(&mut self.dice).await;
             }
             Outcome::Unknown { .. } => {
                 self.client = self.shared.new_number();
-                self.avoid(endpoint.node);
-                self.rest().await;
+                self.avoid(node);
+                self.shared.rest(&mut self.dice).await;
             }
         }
-        told
+        outcome
     }
 
     /// Asks any node for a lease; `None` unless one was certainly granted.
@@ -266,9 +262,5 @@ impl<W: Wire> Session<W> {
             return self.shared.any_endpoint(&mut self.dice);
         }
         Some(endpoint)
-    }
-
-    async fn rest(&mut self) {
-        self.shared.rest(&mut self.dice).await;
     }
 }

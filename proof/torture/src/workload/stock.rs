@@ -6,7 +6,7 @@ use kvorum_rig::dice::Dice;
 
 use super::Recorded;
 use super::network::Network;
-use super::session::{Session, Shared};
+use super::session::Shared;
 use crate::history::{Call, Outcome, Step, keys};
 
 /// Lengths of values: most are short, and some are so long that nodes store them apart from their keys.
@@ -15,13 +15,11 @@ const LENGTHS: [usize; 10] = [40, 40, 200, 200, 600, 600, 900, 2_000, 9_000, 60_
 /// Writes so many new keys, `together` at a time, until that many were acknowledged or the clients are
 /// to end.
 pub async fn stock(shared: Arc<Shared>, mut dice: Dice, count: usize, together: usize) -> Recorded {
-    let network = Network::new(Arc::clone(&shared));
-    let mut session = Session::new(Arc::clone(&shared), dice.fork(), network);
+    let mut session = Network::session(&shared, dice.fork());
     let mut written = 0;
     while written < count && shared.goes_on() {
         let then = (0..together).map(|_| put(&shared, &mut dice)).collect();
-        let call = Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local: false };
-        if matches!(session.call(call).await, Outcome::Done { .. }) {
+        if matches!(session.call(Call::txn(Vec::new(), then, Vec::new())).await, Outcome::Done { .. }) {
             written += together;
         }
     }
@@ -36,9 +34,5 @@ fn put(shared: &Shared, dice: &mut Dice) -> Step {
     while value.len() < length {
         value.extend([format!("{:016x}", dice.next())]);
     }
-    Step::Put {
-        key: format!("{}stock/{:04x}-{number}", keys::REGISTER, dice.below(1 << 16)),
-        value,
-        lease: None,
-    }
+    Step::put(format!("{}stock/{:04x}-{number}", keys::REGISTER, dice.below(1 << 16)), value)
 }

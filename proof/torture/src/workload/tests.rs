@@ -6,7 +6,7 @@ use kvorum_scripted::{Scripted, Step};
 
 use super::session::Session;
 use super::*;
-use crate::history::Call;
+use crate::history::{Call, Outcome};
 
 fn shared_of(addr: &str) -> (Arc<Shared>, tokio::sync::watch::Sender<Phase>) {
     let endpoint = Endpoint { node: 5, http: addr.to_owned(), grpc: addr.to_owned() };

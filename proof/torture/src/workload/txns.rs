@@ -3,7 +3,7 @@
 //! All of them read first, and then write under compares of the revisions that they read, so
 //! that each is one transaction of a serial order if the store keeps its promise.
 
-use tokio::sync::watch;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::session::Session;
 use super::slots::Slots;
@@ -26,11 +26,6 @@ const BALANCE: i64 = 100;
 /// The sum of all accounts.
 pub(super) const BANK_TOTAL: i64 = ACCOUNTS as i64 * BALANCE;
 
-fn read(keys: &[String], local: bool) -> Call {
-    let then = keys.iter().map(|key| Step::Get { key: key.clone() }).collect();
-    Call::Txn { compares: Vec::new(), then, otherwise: Vec::new(), local }
-}
-
 /// The records that a read found, if it was answered.
 fn found(outcome: Outcome) -> Option<Vec<Option<Record>>> {
     let Outcome::Done { results, .. } = outcome else { return None };
@@ -50,10 +45,6 @@ fn unchanged(keys: &[String], records: &[Option<Record>]) -> Vec<Compare> {
     keys.iter().zip(records).map(compare).collect()
 }
 
-fn put(key: &str, value: String) -> Step {
-    Step::Put { key: key.to_owned(), value, lease: None }
-}
-
 /// `count` different numbers below `bound`.
 fn several(session: &mut Session<impl Wire>, count: usize, bound: usize) -> Vec<usize> {
     let mut numbers: Vec<_> = (0..bound).collect();
@@ -69,8 +60,7 @@ fn several(session: &mut Session<impl Wire>, count: usize, bound: usize) -> Vec<
 pub(super) struct Books {
     lists: Slots,
     counters: Slots,
-    /// True if the bank has opened.
-    bank: watch::Sender<bool>,
+    is_bank_open: AtomicBool,
 }
 
 impl Books {
@@ -78,7 +68,7 @@ impl Books {
         Self {
             lists: Slots::new(keys::LIST, LISTS, ELEMENTS),
             counters: Slots::new(keys::COUNTER, COUNTERS, COUNTS),
-            bank: watch::Sender::new(false),
+            is_bank_open: AtomicBool::new(false),
         }
     }
 
@@ -90,7 +80,7 @@ impl Books {
         let lists: Vec<_> = slots.iter().map(|slot| self.lists.key(*slot)).collect();
         let only_reads = session.dice.chance(30);
         let local = only_reads && session.dice.chance(20);
-        let Some(records) = found(session.call(read(&lists, local)).await) else { return };
+        let Some(records) = found(session.call(Call::read(&lists, local)).await) else { return };
         if only_reads {
             return;
         }
@@ -103,16 +93,12 @@ impl Books {
                 Some(record) => format!("{},{element}", record.value),
                 None => element.to_string(),
             };
-            put(list, value)
+            Step::put(list, value)
         });
         let then = then.collect();
-        let otherwise = if session.dice.chance(40) {
-            lists.iter().map(|key| Step::Get { key: key.clone() }).collect()
-        } else {
-            Vec::new()
-        };
-        let compares = unchanged(&lists, &records);
-        session.call(Call::Txn { compares, then, otherwise, local: false }).await;
+        let otherwise =
+            if session.dice.chance(40) { lists.iter().map(Step::get).collect() } else { Vec::new() };
+        session.call(Call::txn(unchanged(&lists, &records), then, otherwise)).await;
     }
 
     /// Counts a counter up.
@@ -120,7 +106,7 @@ impl Books {
         let slot = self.counters.any(&mut session.dice);
         let key = [self.counters.take(slot)];
         let local = session.dice.chance(10);
-        let Some(records) = found(session.call(read(&key, local)).await) else { return };
+        let Some(records) = found(session.call(Call::read(&key, local)).await) else { return };
         let [key_] = &key;
         // Only this workload writes counters; what is no number is not counted on.
         let next = match records.first() {
@@ -134,20 +120,20 @@ impl Books {
             }
             _ => unchanged(&key, &records),
         };
-        let then = vec![put(key_, next.to_string())];
-        session.call(Call::Txn { compares, then, otherwise: Vec::new(), local: false }).await;
+        let then = vec![Step::put(key_, next.to_string())];
+        session.call(Call::txn(compares, then, Vec::new())).await;
     }
 
     /// Reads all accounts, or moves money from one to another.
     pub(super) async fn bank_step(&self, session: &mut Session<impl Wire>) {
         let accounts: Vec<_> = (0..ACCOUNTS).map(|number| format!("{}{number}", keys::BANK)).collect();
-        if !*self.bank.borrow() {
+        if !self.is_bank_open.load(Ordering::Relaxed) {
             self.open_bank(session, &accounts).await;
             return;
         }
         if session.dice.chance(35) {
             let local = session.dice.chance(20);
-            session.call(read(&accounts, local)).await;
+            session.call(Call::read(&accounts, local)).await;
             return;
         }
         let mut chosen = several(session, 2, ACCOUNTS);
@@ -155,7 +141,7 @@ impl Books {
             chosen.reverse();
         }
         let pair: Vec<_> = chosen.iter().filter_map(|number| accounts.get(*number).cloned()).collect();
-        let Some(records) = found(session.call(read(&pair, false)).await) else { return };
+        let Some(records) = found(session.call(Call::read(&pair, false)).await) else { return };
         let ([from, to], [Some(source), Some(target)]) = (pair.as_slice(), records.as_slice()) else {
             return;
         };
@@ -164,24 +150,20 @@ impl Books {
             return;
         }
         let amount = 1 + session.dice.below(has.min(20) as usize) as i64;
-        let then = vec![put(from, (has - amount).to_string()), put(to, (gets + amount).to_string())];
-        let compares = unchanged(&pair, &records);
-        session.call(Call::Txn { compares, then, otherwise: Vec::new(), local: false }).await;
+        let then =
+            vec![Step::put(from, (has - amount).to_string()), Step::put(to, (gets + amount).to_string())];
+        session.call(Call::txn(unchanged(&pair, &records), then, Vec::new())).await;
     }
 
     /// Creates all accounts in one transaction, which can take effect only once.
     async fn open_bank(&self, session: &mut Session<impl Wire>, accounts: &[String]) {
         let compares = accounts.iter().map(|key| Compare::CreateRevision { key: key.clone(), revision: 0 });
-        let then = accounts.iter().map(|key| put(key, BALANCE.to_string()));
-        let call = Call::Txn {
-            compares: compares.collect(),
-            then: then.collect(),
-            otherwise: accounts.first().map(|key| Step::Get { key: key.clone() }).into_iter().collect(),
-            local: false,
-        };
+        let then = accounts.iter().map(|key| Step::put(key, BALANCE.to_string()));
+        let otherwise = accounts.iter().take(1).map(Step::get);
+        let call = Call::txn(compares.collect(), then.collect(), otherwise.collect());
         // Somebody else's creation opens the bank as well.
         if matches!(session.call(call).await, Outcome::Done { .. }) {
-            self.bank.send_replace(true);
+            self.is_bank_open.store(true, Ordering::Relaxed);
         }
     }
 }

@@ -3,7 +3,6 @@
 //! The torture reaches processes over their interfaces, the simulation calls the services of
 //! its nodes; what they do and how it is judged is the same.
 
-use std::future::Future;
 use std::time::Duration;
 
 use kvorum_rig::dice::Dice;
@@ -32,54 +31,42 @@ pub struct Granted {
 }
 
 /// The way of one client to all nodes. Each call is made once, and ends within a bounded time.
+#[expect(
+    async_fn_in_trait,
+    reason = "the futures of the simulation are not `Send`, and nobody may ask for it"
+)]
 pub trait Wire {
     /// Draws the interface over which a call goes.
     fn choose_way(&mut self, call: &Call, dice: &mut Dice) -> Way;
 
     /// Makes a call, and says what became of it: [`Outcome::Failed`] only if it was certainly
     /// not carried out and never will be.
-    fn call(
-        &mut self,
-        way: Way,
-        endpoint: &Endpoint,
-        call: &Call,
-        dice: &mut Dice,
-    ) -> impl Future<Output = Outcome>;
+    async fn call(&mut self, way: Way, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome;
 
     /// Asks for a lease of `ttl` seconds; `None` unless one was certainly granted.
-    fn grant(
-        &mut self,
-        endpoint: &Endpoint,
-        ttl: i64,
-        dice: &mut Dice,
-    ) -> impl Future<Output = Option<Granted>>;
+    async fn grant(&mut self, endpoint: &Endpoint, ttl: i64, dice: &mut Dice) -> Option<Granted>;
 
     /// Asks for a lease's time to begin anew.
-    fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) -> impl Future<Output = Renewal>;
+    async fn keep_alive(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) -> Renewal;
 
     /// Asks for a lease's end. One whose end nobody heard of ends by itself.
-    fn revoke(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice) -> impl Future<Output = ()>;
+    async fn revoke(&mut self, endpoint: &Endpoint, id: i64, dice: &mut Dice);
 
     /// Waits for the lock `name` of etcd's lock service, and gives the key that it is held
     /// by; `None` unless it was certainly given, and where there is no such service.
-    fn acquire(
-        &mut self,
-        endpoint: &Endpoint,
-        name: &str,
-        lease: i64,
-    ) -> impl Future<Output = Option<String>>;
+    async fn acquire(&mut self, endpoint: &Endpoint, name: &str, lease: i64) -> Option<String>;
 
     /// Watches all keys that begin with `prefix`, from now on and for so long at most, and hands on each
     /// value that is told.
-    fn watch(
+    async fn watch(
         &mut self,
         endpoint: &Endpoint,
         prefix: &str,
         time: Duration,
         dice: &mut Dice,
         tell: &mut (dyn FnMut(String) + Send),
-    ) -> impl Future<Output = ()>;
+    );
 
     /// Gives up what is held by `key`; whether it came is not asked.
-    fn release(&mut self, endpoint: &Endpoint, key: &str) -> impl Future<Output = ()>;
+    async fn release(&mut self, endpoint: &Endpoint, key: &str);
 }

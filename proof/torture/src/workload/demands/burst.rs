@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kvorum_etcd_proto::etcdserverpb as pb;
-use kvorum_rig::dial::{CONNECT, Dialer, Protocol};
+use kvorum_rig::dial::{CONNECT, Protocol};
 use pb::kv_client::KvClient;
 use pb::lease_client::LeaseClient;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -43,25 +43,39 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// A connection that is never made anew; clones are the same one.
 #[derive(Clone)]
-pub(super) struct Connection(SendRequest<Body>, Badge);
+pub(super) struct Connection {
+    sender: SendRequest<Body>,
+    badge: Badge,
+    origin: Uri,
+}
 
 impl Connection {
-    pub(super) async fn open(dialer: &Dialer, address: &str, badge: Badge) -> Result<Self, String> {
+    /// Connects to a node, as the user that most clients are.
+    pub(super) async fn open(node: &Endpoint, shared: &Shared) -> Result<Self, String> {
+        let badge = Badge::of(shared.user(User::Worker).map(User::authorization).as_deref());
+        let origin = format!("http://{}", node.grpc).parse::<Uri>().map_err(|error| error.to_string())?;
         let opening = async {
-            let stream = dialer.connect(address, Protocol::Http2).await.map_err(|error| error.to_string())?;
-            let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-            handshake.await.map_err(|error| error.to_string())
+            let stream = shared.dialer.connect(&node.grpc, Protocol::Http2).await?;
+            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(io::Error::other)
         };
-        let (sender, connection) =
-            timeout(CONNECT, opening).await.unwrap_or_else(|_| Err(format!("nothing within {CONNECT:?}")))?;
+        let opened = timeout(CONNECT, opening).await.map_err(|_| format!("nothing within {CONNECT:?}"))?;
+        let (sender, connection) = opened.map_err(|error| error.to_string())?;
         // Its end shows in the sender.
         tokio::spawn(connection);
-        Ok(Self(sender, badge))
+        Ok(Self { sender, badge, origin })
+    }
+
+    pub(super) fn kv(&self) -> KvClient<Self> {
+        KvClient::with_origin(self.clone(), self.origin.clone())
+    }
+
+    fn leases(&self) -> LeaseClient<Self> {
+        LeaseClient::with_origin(self.clone(), self.origin.clone())
     }
 
     /// True if it has ended.
     pub(super) fn is_closed(&self) -> bool {
-        self.0.is_closed()
+        self.sender.is_closed()
     }
 }
 
@@ -71,14 +85,14 @@ impl Service<Request<Body>> for Connection {
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(context)
+        self.sender.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(value) = self.1.header() {
+        if let Some(value) = self.badge.header() {
             request.headers_mut().insert(AUTHORIZATION, value);
         }
-        Box::pin(self.0.send_request(request))
+        Box::pin(self.sender.send_request(request))
     }
 }
 
@@ -86,14 +100,16 @@ impl Service<Request<Body>> for Connection {
 /// gives them up at once.
 pub(super) async fn burst(mut scene: Scene, leases: usize) -> Findings {
     let begun = Instant::now();
-    let Some(node) = scene.nodes.first().cloned() else { return Findings::default() };
-    let mut burst = match Burst::open(&node, &scene.shared).await {
-        Ok(burst) => burst,
+    let Some(node) = scene.nodes.first() else { return Findings::default() };
+    let connection = match Connection::open(node, &scene.shared).await {
+        Ok(connection) => connection,
         Err(reason) => {
             let broken = vec![format!("node {} takes no connection: {reason}", node.node)];
             return Findings { recorded: Recorded { broken, ..Recorded::default() }, note: None };
         }
     };
+    let (shared, end) = (&*scene.shared, Instant::now() + LIMIT);
+    let mut burst = Burst { connection, node, shared, end, operations: Vec::new(), broken: Vec::new() };
     let granted = burst.grant(leases).await;
     burst.register(&granted, scene.dice.next()).await;
     let mut safe_until = begun + Duration::from_secs(TTL as u64);
@@ -152,35 +168,16 @@ async fn at_once<T>(
     join_all(calls.map(|call| async move { timeout_at(end, call).await.ok() })).await
 }
 
-struct Burst {
+struct Burst<'s> {
     connection: Connection,
-    origin: Uri,
-    node: Endpoint,
-    shared: Arc<Shared>,
+    node: &'s Endpoint,
+    shared: &'s Shared,
     end: Instant,
     operations: Vec<Operation>,
     broken: Vec<String>,
 }
 
-impl Burst {
-    async fn open(node: &Endpoint, shared: &Arc<Shared>) -> Result<Self, String> {
-        let badge = Badge::of(shared.user(User::Worker).map(User::authorization).as_deref());
-        let origin = format!("http://{}", node.grpc).parse::<Uri>().map_err(|error| error.to_string())?;
-        Ok(Self {
-            connection: Connection::open(&shared.dialer, &node.grpc, badge).await?,
-            origin,
-            node: node.clone(),
-            shared: Arc::clone(shared),
-            end: Instant::now() + LIMIT,
-            operations: Vec::new(),
-            broken: Vec::new(),
-        })
-    }
-
-    fn leases(&self) -> LeaseClient<Connection> {
-        LeaseClient::with_origin(self.connection.clone(), self.origin.clone())
-    }
-
+impl Burst<'_> {
     /// Demands that the node has answered all of them.
     fn demand_answers<T>(&mut self, what: &str, answers: &[Answer<T>]) {
         let silent: Vec<_> = answers.iter().filter(|answer| !is_answer(answer.as_ref())).collect();
@@ -188,18 +185,17 @@ impl Burst {
             return;
         }
         let seen = silent.iter().find_map(|answer| answer.as_ref()?.as_ref().err());
-        let seen = seen.map(|status| format!("; one ended with {:?} {}", status.code(), status.message()));
+        let seen = seen.map(|status| format!("; one ended with {}", judge::words(status)));
         let (count, asked, seen) = (silent.len(), answers.len(), seen.unwrap_or_default());
         self.broken.push(format!("{count} of {asked} {what} at once were not answered{seen}"));
     }
 
     /// The leases that were granted.
     async fn grant(&mut self, count: usize) -> Vec<i64> {
-        let client = self.leases();
-        let calls = (0..count).map(|_| {
-            let mut client = client.clone();
-            async move { client.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: TTL }).await }
-        });
+        let grant = |_| async {
+            self.connection.leases().lease_grant(pb::LeaseGrantRequest { id: 0, ttl: TTL }).await
+        };
+        let calls = (0..count).map(grant);
         let answers = at_once(calls, self.end).await;
         self.demand_answers("grants", &answers);
         answers.into_iter().flatten().flatten().map(|granted| granted.into_inner().id).collect()
@@ -207,16 +203,32 @@ impl Burst {
 
     /// Puts a key under each lease.
     async fn register(&mut self, leases: &[i64], name: u64) {
-        let client = KvClient::with_origin(self.connection.clone(), self.origin.clone());
-        let calls = leases.iter().map(|lease| {
-            let key = format!("{}burst-{name:016x}/{lease}", keys::REGISTER);
-            let value = format!("v{}", self.shared.new_value());
-            (client.clone(), Step::Put { key, value, lease: Some(*lease) })
-        });
-        let puts = calls.map(|(client, step)| put(client, step, &self.shared, &self.node, self.end));
+        let key = |lease| format!("{}burst-{name:016x}/{lease}", keys::REGISTER);
+        let puts = leases.iter().map(|lease| self.put(key(lease), *lease));
         let (operations, answers): (Vec<_>, Vec<_>) = join_all(puts).await.into_iter().unzip();
         self.operations.extend(operations);
         self.demand_answers("puts", &answers);
+    }
+
+    /// A put as the checkers see it, and what was told of it.
+    async fn put(&self, key: String, lease: i64) -> (Operation, Answer<i64>) {
+        let value = format!("v{}", self.shared.new_value());
+        let request = over_grpc::put(&key, &value, Some(lease));
+        let call = Call::one(Step::Put { key, value, lease: Some(lease) });
+        let begun = self.shared.clock.now();
+        let answer = timeout_at(self.end, self.connection.kv().put(request)).await.ok();
+        let ended = self.shared.clock.now();
+        let answer = answer.map(|answer| {
+            answer.map(|answer| answer.into_inner().header.map_or(0, |header| header.revision))
+        });
+        let outcome = match &answer {
+            Some(Ok(revision)) => Outcome::of_step(*revision, StepResult::Put),
+            Some(Err(status)) => judge::status(&call, status),
+            None => judge::unknown(format!("no answer within {LIMIT:?}")),
+        };
+        // Each is a client of its own, for a client makes one call after the other.
+        let client = self.shared.new_number();
+        (Operation { client, node: self.node.node, way: Way::Grpc, begun, ended, call, outcome }, answer)
     }
 
     /// Renews all leases on one stream; gives the time to live that was told of each.
@@ -228,7 +240,7 @@ impl Burst {
             let requests: Vec<_> = left.map(|id| pb::LeaseKeepAliveRequest { id: *id }).collect();
             // Programs leave the stream open for the next time.
             let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
-            let mut client = self.leases();
+            let mut client = self.connection.leases();
             let asked = async {
                 let mut told = client.lease_keep_alive(requests).await?.into_inner();
                 while answers.len() < leases.len()
@@ -241,11 +253,7 @@ impl Burst {
             match timeout_at(end, asked).await {
                 // There may be another leader, who is asked for the rest.
                 Ok(Err(status)) if status.code() != Code::Unavailable => {
-                    self.broken.push(format!(
-                        "the renewals ended with {:?} {}",
-                        status.code(),
-                        status.message()
-                    ));
+                    self.broken.push(format!("the renewals ended with {}", judge::words(&status)));
                     break;
                 }
                 Ok(_) | Err(_) => self.shared.pause(PAUSE / 5).await,
@@ -255,42 +263,12 @@ impl Burst {
     }
 
     async fn revoke(&mut self, leases: &[i64]) {
-        let client = self.leases();
-        let calls = leases.iter().map(|id| {
-            let (mut client, id) = (client.clone(), *id);
+        let revoke = |id: &i64| {
+            let (mut client, id) = (self.connection.leases(), *id);
             async move { client.lease_revoke(pb::LeaseRevokeRequest { id }).await }
-        });
+        };
+        let calls = leases.iter().map(revoke);
         let answers = at_once(calls, self.end).await;
         self.demand_answers("revocations", &answers);
     }
-}
-
-/// A put as the checkers see it, and what was told of it.
-async fn put(
-    mut client: KvClient<Connection>,
-    step: Step,
-    shared: &Shared,
-    node: &Endpoint,
-    end: Instant,
-) -> (Operation, Answer<i64>) {
-    let request = match &step {
-        Step::Put { key, value, lease } => over_grpc::put(key, value, *lease),
-        Step::Get { .. } | Step::Delete { .. } => pb::PutRequest::default(),
-    };
-    let call = Call::Txn { compares: Vec::new(), then: vec![step], otherwise: Vec::new(), local: false };
-    let begun = shared.clock.now();
-    let answer = timeout_at(end, client.put(request)).await.ok();
-    let ended = shared.clock.now();
-    let answer = answer
-        .map(|answer| answer.map(|answer| answer.into_inner().header.map_or(0, |header| header.revision)));
-    let outcome = match &answer {
-        Some(Ok(revision)) => {
-            Outcome::Done { revision: *revision, succeeded: true, results: vec![StepResult::Put] }
-        }
-        Some(Err(status)) => judge::status(&call, status),
-        None => judge::unknown(format!("no answer within {LIMIT:?}")),
-    };
-    // Each is a client of its own, for a client makes one call after the other.
-    let client = shared.new_number();
-    (Operation { client, node: node.node, way: Way::Grpc, begun, ended, call, outcome }, answer)
 }

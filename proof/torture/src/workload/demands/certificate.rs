@@ -4,17 +4,15 @@
 use std::time::Duration;
 
 use futures_util::future::join;
-use hyper::{Method, Uri};
+use hyper::Method;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_rig::http::{Link, Question};
-use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::burst::Connection;
 use super::{Findings, Scene};
 use crate::history::keys;
 use crate::workload::session::Shared;
-use crate::workload::users::{Badge, User};
 use crate::workload::{Endpoint, Recorded};
 
 /// Between two calls on a connection.
@@ -71,10 +69,8 @@ async fn over_http(shared: &Shared, node: &Endpoint, end: Instant) -> Option<boo
 
 /// The same over HTTP/2.
 async fn over_grpc(shared: &Shared, node: &Endpoint, end: Instant) -> Option<bool> {
-    let badge = Badge::of(shared.user(User::Worker).map(User::authorization).as_deref());
-    let origin = format!("http://{}", node.grpc).parse::<Uri>().ok()?;
-    let connection = Connection::open(&shared.dialer, &node.grpc, badge).await.ok()?;
-    let mut client = KvClient::with_origin(connection.clone(), origin);
+    let connection = Connection::open(node, shared).await.ok()?;
+    let mut client = connection.kv();
     while Instant::now() < end {
         let key = format!("{}absent", keys::REGISTER).into();
         let read = pb::RangeRequest { key, serializable: true, ..Default::default() };

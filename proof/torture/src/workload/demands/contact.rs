@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3};
 use hyper::Method;
-use kvorum_rig::dice::Dice;
 use kvorum_rig::http::{Link, Question};
 use tokio::time::{Instant, sleep_until};
 
@@ -43,14 +42,16 @@ pub(super) async fn told(mut scene: Scene, time: Duration) -> Findings {
     let from = scene.shared.newest.load(Ordering::Relaxed).max(1) + 1;
     let (shared, dice) = (&scene.shared, &mut scene.dice);
     let writing = join_all(scene.nodes.iter().map(|node| {
-        let session = session(shared, dice.fork());
+        let session = Network::session(shared, dice.fork());
         work(session, node.clone(), end, |shared| put(&prefix, shared))
     }));
     let watching = join_all([Way::Http, Way::Grpc].map(|way| {
         let wish = (way, prefix.clone());
         watch::loyal(Arc::clone(shared), dice.fork(), wish, from, struck.clone(), end)
     }));
-    let reading = work(session(shared, dice.fork()), struck.clone(), end, |_| get(&prefix));
+    let absent = format!("{prefix}absent");
+    let reading =
+        work(Network::session(shared, dice.fork()), struck.clone(), end, |_| Call::one(Step::get(&absent)));
     let asking = ask(shared, &struck, end);
     let (written, watches, (read, looks)) = join3(writing, watching, join(reading, asking)).await;
 
@@ -71,21 +72,9 @@ pub(super) async fn told(mut scene: Scene, time: Duration) -> Findings {
     Findings { recorded: Recorded { operations, watches, broken, ..Recorded::default() }, note: Some(note) }
 }
 
-fn session(shared: &Arc<Shared>, dice: Dice) -> Session<Network> {
-    Session::new(Arc::clone(shared), dice, Network::new(Arc::clone(shared)))
-}
-
 fn put(prefix: &str, shared: &Shared) -> Call {
     let number = shared.new_value();
-    one(Step::Put { key: format!("{prefix}{number}"), value: format!("v{number}"), lease: None })
-}
-
-fn get(prefix: &str) -> Call {
-    one(Step::Get { key: format!("{prefix}absent") })
-}
-
-fn one(step: Step) -> Call {
-    Call::Txn { compares: Vec::new(), then: vec![step], otherwise: Vec::new(), local: false }
+    Call::one(Step::put(format!("{prefix}{number}"), format!("v{number}")))
 }
 
 async fn work(
@@ -116,13 +105,8 @@ async fn ask(shared: &Shared, node: &Endpoint, end: Instant) -> Vec<Look> {
 
 /// The revision of a write that was acknowledged, and when.
 fn revision_of(operation: &Operation) -> Option<(i64, Nanos)> {
-    match operation.outcome {
-        Outcome::Done { revision, .. } => Some((revision, operation.ended)),
-        Outcome::SeedWritten
-        | Outcome::SeedFound { .. }
-        | Outcome::Failed { .. }
-        | Outcome::Unknown { .. } => None,
-    }
+    let Outcome::Done { revision, .. } = operation.outcome else { return None };
+    Some((revision, operation.ended))
 }
 
 /// A stream of a watcher, from its beginning to its end.

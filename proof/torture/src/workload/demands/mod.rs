@@ -139,8 +139,7 @@ async fn rights(mut scene: Scene, time: Duration) -> Findings {
 impl Scene {
     /// A client like others.
     fn session(&mut self) -> Session<Network> {
-        let network = Network::new(Arc::clone(&self.shared));
-        Session::new(Arc::clone(&self.shared), self.dice.fork(), network)
+        Network::session(&self.shared, self.dice.fork())
     }
 }
 

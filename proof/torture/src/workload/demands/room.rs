@@ -25,11 +25,7 @@ fn key(number: u64) -> String {
 }
 
 fn put(key: &str, shared: &Shared) -> Call {
-    one(Step::Put { key: key.to_owned(), value: format!("v{}", shared.new_value()), lease: None })
-}
-
-fn one(step: Step) -> Call {
-    Call::Txn { compares: Vec::new(), then: vec![step], otherwise: Vec::new(), local: false }
+    Call::one(Step::put(key, format!("v{}", shared.new_value())))
 }
 
 fn is_done(outcome: &Outcome) -> bool {
@@ -77,27 +73,27 @@ pub(super) async fn writes(mut scene: Scene, number: u64) -> Findings {
 }
 
 /// Demands that each node carries a write out as if nothing were wrong.
-pub(super) async fn prompt_writes(mut scene: Scene, number: u64) -> Findings {
-    let mut session = scene.session();
-    let key = key(number);
-    let mut broken = None;
-    for node in &scene.nodes {
-        let written = until(&mut session, Some(node), PROMPTLY, |shared| put(&key, shared), is_done).await;
-        if let Err(seen) = written {
-            broken.get_or_insert(format!("node {} carried no write out {seen}", node.node));
-        }
-    }
-    Findings::of(session, broken)
+pub(super) async fn prompt_writes(scene: Scene, number: u64) -> Findings {
+    at_each_node(scene, PROMPTLY, |shared| put(&key(number), shared), "carried no write out").await
 }
 
 /// Demands that each node answers a read.
-pub(super) async fn reads(mut scene: Scene) -> Findings {
+pub(super) async fn reads(scene: Scene) -> Findings {
+    at_each_node(scene, PATIENCE, |_| Call::one(Step::get(key(0))), "answered no read").await
+}
+
+/// Demands that each node carries a call out; `failure` says that one did not.
+async fn at_each_node(
+    mut scene: Scene,
+    limit: Duration,
+    call: impl Fn(&Shared) -> Call,
+    failure: &str,
+) -> Findings {
     let mut session = scene.session();
     let mut broken = None;
     for node in &scene.nodes {
-        let read = |_: &Shared| one(Step::Get { key: key(0) });
-        if let Err(seen) = until(&mut session, Some(node), PATIENCE, read, is_done).await {
-            broken.get_or_insert(format!("node {} answered no read {seen}", node.node));
+        if let Err(seen) = until(&mut session, Some(node), limit, &call, is_done).await {
+            broken.get_or_insert(format!("node {} {failure} {seen}", node.node));
         }
     }
     Findings::of(session, broken)
@@ -116,7 +112,7 @@ pub(super) async fn no_space(mut scene: Scene) -> Findings {
 /// Demands that a key can be deleted, and that history can be compacted.
 pub(super) async fn removal(mut scene: Scene, number: u64) -> Findings {
     let mut session = scene.session();
-    let delete = |_: &Shared| one(Step::Delete { key: key(number) });
+    let delete = |_: &Shared| Call::one(Step::Delete { key: key(number) });
     let deleted = until(&mut session, None, PATIENCE, delete, is_done).await;
     let mut broken = deleted.err().map(|seen| format!("no key could be deleted {seen}"));
     if let Some(revision) = scene.safe_revision {

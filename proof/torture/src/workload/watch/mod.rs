@@ -41,12 +41,10 @@ struct Watcher {
     next: Option<i64>,
     /// True if `next` is behind something that it was told.
     told_something: bool,
-    /// The number in which its place is shown.
+    /// The number in which its place is shown, if it watches everything.
     seen: Option<Arc<AtomicI64>>,
     /// When it ends at the latest.
     end: Option<Instant>,
-    /// True if it lasts until the last revision of the run.
-    is_complete: bool,
     /// The one node that it watches at, whatever that does not tell it.
     only: Option<Endpoint>,
 }
@@ -67,19 +65,8 @@ pub(super) async fn complete(
     first: NodeId,
     seen: Arc<AtomicI64>,
 ) -> WatchLog {
-    let log = WatchLog { watcher: shared.new_number(), way, prefix: String::new(), notes: Vec::new() };
-    let watcher = Watcher {
-        shared,
-        dice,
-        log,
-        next: Some(2),
-        told_something: false,
-        seen: Some(seen),
-        end: None,
-        is_complete: true,
-        only: None,
-    };
-    watcher.work(Some(first)).await
+    let watcher = Watcher::new(shared, dice, way, String::new(), Some(2));
+    Watcher { seen: Some(seen), ..watcher }.work(Some(first)).await
 }
 
 /// Watches this and that for a while, for as long as the clients work.
@@ -95,22 +82,10 @@ pub(super) async fn casual(shared: Arc<Shared>, mut dice: Dice) -> Vec<WatchLog>
         } else {
             (Way::Grpc, next)
         };
-        let log = WatchLog { watcher: shared.new_number(), way, prefix, notes: Vec::new() };
-        let time = dice.millis(300, 9_000);
-        let watcher = Watcher {
-            shared: Arc::clone(&shared),
-            dice: dice.fork(),
-            log,
-            next,
-            told_something: false,
-            seen: None,
-            end: Some(Instant::now() + time),
-            is_complete: false,
-            only: None,
-        };
-        logs.push(watcher.work(None).await);
-        let time = dice.millis(50, 1_000);
-        shared.pause(time).await;
+        let end = Instant::now() + dice.millis(300, 9_000);
+        let watcher = Watcher::new(Arc::clone(&shared), dice.fork(), way, prefix, next);
+        logs.push(Watcher { end: Some(end), ..watcher }.work(None).await);
+        shared.pause(dice.millis(50, 1_000)).await;
     }
     logs
 }
@@ -124,19 +99,8 @@ pub(super) async fn loyal(
     endpoint: Endpoint,
     end: Instant,
 ) -> WatchLog {
-    let log = WatchLog { watcher: shared.new_number(), way, prefix, notes: Vec::new() };
-    let watcher = Watcher {
-        shared,
-        dice,
-        log,
-        next: Some(from_revision),
-        told_something: false,
-        seen: None,
-        end: Some(end),
-        is_complete: false,
-        only: Some(endpoint),
-    };
-    watcher.work(None).await
+    let watcher = Watcher::new(shared, dice, way, prefix, Some(from_revision));
+    Watcher { end: Some(end), only: Some(endpoint), ..watcher }.work(None).await
 }
 
 /// Watches keys at one node from now on, until it is over or for so long, and hands on each value.
@@ -184,6 +148,16 @@ fn choose_start(dice: &mut Dice, newest: i64) -> Option<i64> {
 }
 
 impl Watcher {
+    fn new(shared: Arc<Shared>, dice: Dice, way: Way, prefix: String, next: Option<i64>) -> Self {
+        let log = WatchLog { watcher: shared.new_number(), way, prefix, notes: Vec::new() };
+        Self { shared, dice, log, next, told_something: false, seen: None, end: None, only: None }
+    }
+
+    /// True if it lasts until the last revision of the run.
+    fn is_complete(&self) -> bool {
+        self.seen.is_some()
+    }
+
     /// Watches until it is done. `first` is the node that is asked first.
     async fn work(mut self, mut first: Option<NodeId>) -> WatchLog {
         while !self.is_done() {
@@ -192,7 +166,7 @@ impl Watcher {
                 continue;
             };
             let from_revision = self.next.unwrap_or(0);
-            let at = self.now();
+            let at = self.shared.clock.now();
             self.log.notes.push(WatchNote::Opened { at, node: endpoint.node, from_revision });
             let (prefix, resumes) = (self.log.prefix.clone(), self.told_something);
             // Nobody else may see all keys.
@@ -208,7 +182,7 @@ impl Watcher {
                 }
             }
             // A watcher that was told nothing does not know where to go on.
-            if !self.is_complete && self.next.is_none() {
+            if !self.is_complete() && self.next.is_none() {
                 break;
             }
             tokio::time::sleep(PAUSE).await;
@@ -216,8 +190,9 @@ impl Watcher {
         self.log
     }
 
-    fn now(&self) -> u64 {
-        self.shared.clock.now()
+    /// Writes down that the watcher has left a stream.
+    fn leave(&mut self, reason: &str) {
+        self.log.notes.push(WatchNote::Lost { at: self.shared.clock.now(), reason: reason.to_owned() });
     }
 
     fn choose_node(&mut self, first: Option<NodeId>) -> Option<Endpoint> {
@@ -234,9 +209,9 @@ impl Watcher {
         let phase = *self.shared.phase.borrow();
         match phase {
             Phase::Work => self.end.is_some_and(|end| Instant::now() >= end),
-            Phase::Halt => !self.is_complete,
+            Phase::Halt => !self.is_complete(),
             Phase::Finish { revision, deadline } => {
-                !self.is_complete
+                !self.is_complete()
                     || Instant::now() >= deadline
                     || self.next.is_some_and(|next| next > revision)
             }
@@ -249,7 +224,7 @@ impl Watcher {
         let mut asks = heard + ASKS;
         let mut phase = self.shared.phase.clone();
         // Nobody else stays at one node for good, so that going on elsewhere is proved without faults.
-        let (silence, stay) = match (&self.only, self.is_complete) {
+        let (silence, stay) = match (&self.only, self.is_complete()) {
             (Some(_), _) => (FOR_GOOD, FOR_GOOD),
             (None, true) => (SILENCE, self.dice.millis(8_000, 60_000)),
             (None, false) => (SILENCE, self.dice.millis(100, 9_000)),
@@ -272,9 +247,7 @@ impl Watcher {
                         }
                     }
                     Err(_) if heard + silence <= Instant::now() => {
-                        let reason = format!("left after {silence:?} of silence");
-                        let at = self.now();
-                        self.log.notes.push(WatchNote::Lost { at, reason });
+                        self.leave(&format!("left after {silence:?} of silence"));
                         return Left::Lost;
                     }
                     // Its own time is over.
@@ -282,8 +255,7 @@ impl Watcher {
                 },
                 _ = phase.changed() => {}
                 () = sleep_until(moves) => {
-                    let at = self.now();
-                    self.log.notes.push(WatchNote::Lost { at, reason: "moved on by the watcher".to_owned() });
+                    self.leave("moved on by the watcher");
                     return Left::Lost;
                 }
                 () = sleep_until(asks) => {
@@ -296,7 +268,7 @@ impl Watcher {
 
     /// Leaves a stream: by asking for its end, where that can be asked, or by hanging up.
     async fn say_goodbye(&mut self, mut stream: Stream) {
-        if !self.is_complete && self.dice.chance(50) && stream.cancel() {
+        if !self.is_complete() && self.dice.chance(50) && stream.cancel() {
             let end = Instant::now() + FAREWELL;
             while let Ok(told) = timeout_at(end, stream.next()).await {
                 if !self.note(told) {
@@ -304,13 +276,12 @@ impl Watcher {
                 }
             }
         }
-        let at = self.now();
-        self.log.notes.push(WatchNote::Lost { at, reason: "left by the watcher".to_owned() });
+        self.leave("left by the watcher");
     }
 
     /// Writes down what was told; false if nothing more can come.
     fn note(&mut self, told: Told) -> bool {
-        let at = self.now();
+        let at = self.shared.clock.now();
         let goes_on = matches!(told, Told::Created(_) | Told::Events(_) | Told::Progress(_));
         match told {
             Told::Created(revision) => {

@@ -22,7 +22,7 @@ use super::sse::{Message, Parser};
 use crate::history::{Event, Way};
 use crate::workload::Endpoint;
 use crate::workload::users::{Badge, User};
-use crate::workload::{over_grpc, over_http};
+use crate::workload::{judge, over_grpc, over_http};
 
 /// The largest message over gRPC: what was missed while a node was away may come at once.
 const LARGEST: usize = 256 << 20;
@@ -119,7 +119,7 @@ async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<
     let mut client = WatchClient::with_interceptor(channel, badge).max_decoding_message_size(LARGEST);
     let opened = timeout(limit, client.watch(ReceiverStream::new(requests))).await;
     let opened = opened.map_err(|_| ended(format!("no answer within {limit:?}")))?;
-    let told = opened.map_err(|status| ended(format!("{:?} {}", status.code(), status.message())))?;
+    let told = opened.map_err(|status| ended(judge::words(&status)))?;
     Ok(Stream::Grpc { told: Box::new(told.into_inner()), asked, id: 0 })
 }
 
@@ -140,7 +140,7 @@ impl Stream {
                             of_grpc(&message)
                         }
                         Ok(None) => Told::Ended("the stream ended".to_owned()),
-                        Err(status) => Told::Ended(format!("{:?} {}", status.code(), status.message())),
+                        Err(status) => Told::Ended(judge::words(&status)),
                     };
                 }
                 Self::Http { body, parser, ready } => {
@@ -170,9 +170,7 @@ impl Stream {
             let _ = asked.try_send(pb::WatchRequest { request_union: Some(request) });
         }
     }
-}
 
-impl Stream {
     /// Asks for the watch's end, where that can be asked; what was under way is told still.
     pub(super) fn cancel(&self) -> bool {
         let Self::Grpc { asked, id, .. } = self else { return false };
