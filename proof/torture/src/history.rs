@@ -358,6 +358,15 @@ pub struct WatchLog {
     pub notes: Vec<WatchNote>,
 }
 
+impl WatchLog {
+    /// All changes that it was told.
+    pub fn events(&self) -> impl Iterator<Item = &Event> {
+        self.notes
+            .iter()
+            .flat_map(|note| if let WatchNote::Events { events, .. } = note { &events[..] } else { &[] })
+    }
+}
+
 /// A node's state once all faults were over and all nodes had applied the whole log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeState {

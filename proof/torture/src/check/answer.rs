@@ -6,7 +6,7 @@
 
 use super::Verdict;
 use super::truth::{Fact, Truth};
-use crate::history::{Call, Compare, Operation, Outcome, Record, Step, StepResult};
+use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult};
 
 /// The checker that judges answers.
 pub(super) const CHECK: &str = "revision";
@@ -37,6 +37,16 @@ pub(super) enum Effect<'h> {
     Delete,
 }
 
+impl<'h> Effect<'h> {
+    /// The value that it leaves, if any.
+    pub(super) fn value(self) -> Option<&'h str> {
+        match self {
+            Self::Put(value, _) => Some(value),
+            Self::Delete => None,
+        }
+    }
+}
+
 impl<'h> Answer<'h> {
     /// The answer, if the operation is a transaction that was answered.
     pub(super) fn of(operation: &'h Operation) -> Option<Self> {
@@ -44,6 +54,15 @@ impl<'h> Answer<'h> {
         let Outcome::Done { revision, succeeded, results } = &operation.outcome else { return None };
         let steps = if *succeeded { then } else { otherwise };
         Some(Self { revision: *revision, succeeded: *succeeded, compares, steps, results, local: *local })
+    }
+
+    /// All transactions that were answered, each with the index of its operation.
+    pub(super) fn all(history: &'h History) -> impl Iterator<Item = (usize, Self)> {
+        history
+            .operations
+            .iter()
+            .enumerate()
+            .filter_map(|(index, operation)| Some((index, Self::of(operation)?)))
     }
 
     /// Each step with its result.
@@ -68,6 +87,15 @@ impl<'h> Answer<'h> {
     pub(super) fn gets(&self) -> impl Iterator<Item = (&'h str, Option<&'h Record>)> + use<'h> {
         self.pairs().filter_map(|(step, result)| match (step, result) {
             (Step::Get { key }, StepResult::Got(record)) => Some((key.as_str(), record.as_ref())),
+            _ => None,
+        })
+    }
+
+    /// The values that it read or set: each with its key, and the revision at which it is said to be set.
+    pub(super) fn values(&self) -> impl Iterator<Item = (&'h str, &'h str, i64)> {
+        self.pairs().filter_map(|(step, result)| match (step, result) {
+            (Step::Get { key }, StepResult::Got(Some(got))) => Some((&**key, &*got.value, got.mod_revision)),
+            (Step::Put { key, value, .. }, StepResult::Put) => Some((key, value, self.revision)),
             _ => None,
         })
     }
@@ -146,6 +174,15 @@ pub(super) fn effect(step: &Step) -> Option<(&str, Effect<'_>)> {
     }
 }
 
+/// All that a call could change, whatever its compares say.
+pub(super) fn possible_effects(call: &Call) -> Vec<(&str, Effect<'_>)> {
+    match call {
+        Call::SeedWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
+        Call::SeedWrite { key, value: None } => vec![(key, Effect::Delete)],
+        Call::Txn { .. } | Call::SeedRead { .. } => call.steps().filter_map(effect).collect(),
+    }
+}
+
 /// True if a compare holds of the state after a revision.
 pub(super) fn holds(compare: &Compare, truth: &Truth<'_>, revision: i64) -> bool {
     let record = truth.record(compare.key(), revision);
@@ -177,8 +214,7 @@ pub(super) fn explains(operation: &Operation, truth: &Truth<'_>, revision: i64) 
             let held = compares.iter().all(|compare| holds(compare, truth, revision - 1));
             (if held { then } else { otherwise }).iter().filter_map(effect).collect()
         }
-        Call::SeedWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
-        Call::SeedWrite { key, value: None } => vec![(key, Effect::Delete)],
+        Call::SeedWrite { .. } => possible_effects(&operation.call),
         Call::SeedRead { .. } => return false,
     };
     let mut left = facts.len();

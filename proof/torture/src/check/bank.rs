@@ -8,17 +8,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use super::Verdict;
 use super::answer::Answer;
 use super::truth::Truth;
-use crate::history::{Call, History, Record, Step, keys};
+use crate::history::{History, Record, Step, keys};
 
 const CHECK: &str = "bank";
 
 /// Judges all that was seen of the bank.
 pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
     let Some(total) = history.bank_total else { return };
-    let accounts = accounts(history);
+    // All accounts that anybody asked for.
+    let steps = history.operations.iter().flat_map(|operation| operation.call.steps());
+    let accounts: BTreeSet<_> = steps.map(Step::key).filter(|key| key.starts_with(keys::BANK)).collect();
     verdict.count("bank.accounts", accounts.len() as u64);
-    for (index, operation) in history.operations.iter().enumerate() {
-        let Some(answer) = Answer::of(operation) else { continue };
+    for (index, answer) in Answer::all(history) {
         // Accounts that it read before it changed them itself.
         let mut seen: BTreeMap<&str, Option<&Record>> = BTreeMap::new();
         for (key, record) in answer.gets().filter(|(key, _)| key.starts_with(keys::BANK)) {
@@ -37,11 +38,8 @@ pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict)
             }
         }
     }
-    let is_open = history
-        .operations
-        .iter()
-        .filter_map(Answer::of)
-        .any(|answer| answer.effects().any(|(key, _)| key.starts_with(keys::BANK)));
+    let is_open =
+        Answer::all(history).any(|(_, answer)| answer.effects().any(|(key, _)| key.starts_with(keys::BANK)));
     for state in &history.final_states {
         let balances = accounts.iter().map(|key| (*key, state.records.get(*key)));
         judge(total, balances, &[], &format!("node {} in the end", state.node), verdict);
@@ -52,18 +50,6 @@ pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict)
         }
     }
     walk(total, truth, verdict);
-}
-
-/// All accounts that anybody asked for.
-fn accounts(history: &History) -> BTreeSet<&str> {
-    let mut accounts = BTreeSet::new();
-    for operation in &history.operations {
-        if let Call::Txn { then, otherwise, .. } = &operation.call {
-            let steps = then.iter().chain(otherwise).map(Step::key);
-            accounts.extend(steps.filter(|key| key.starts_with(keys::BANK)));
-        }
-    }
-    accounts
 }
 
 /// A balance, if it is one.

@@ -9,7 +9,7 @@ use super::Verdict;
 use super::answer::Answer;
 use super::append::CHECK;
 use super::graph::{Graph, Why};
-use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult, keys};
+use crate::history::{Call, Compare, History, Operation, Outcome, Step, StepResult, keys};
 
 /// The fate of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,8 +61,14 @@ impl<'h> Lists<'h> {
     /// Gathers all elements and the longest sight of each list.
     pub(super) fn gather(history: &'h History, verdict: &mut Verdict) -> Self {
         let mut lists = Self::default();
-        for (index, operation) in history.operations.iter().enumerate() {
-            lists.learn(index, operation);
+        for (index, answer) in Answer::all(history) {
+            for (key, value, revision) in sights(&answer) {
+                let list = lists.by_key.entry(key).or_default();
+                list.values.insert(revision, value);
+                if list.longest.is_none_or(|longest| longest.value.len() < value.len()) {
+                    list.longest = Some(Sight { value, operation: index });
+                }
+            }
         }
         for (index, operation) in history.operations.iter().enumerate() {
             lists.add_appends(index, operation, verdict);
@@ -73,39 +79,14 @@ impl<'h> Lists<'h> {
                 list.places.entry(element).or_insert(place);
             }
         }
-        for (index, operation) in history.operations.iter().enumerate() {
-            if let Some(answer) = Answer::of(operation) {
-                for (key, value) in sights(&answer) {
-                    lists.compare_with_longest(key, Sight { value, operation: index }, verdict);
-                }
+        for (index, answer) in Answer::all(history) {
+            for (key, value, _) in sights(&answer) {
+                lists.compare_with_longest(key, Sight { value, operation: index }, verdict);
             }
         }
         verdict.count("append.lists", lists.by_key.len() as u64);
         verdict.count("append.elements", lists.by_key.values().map(|list| list.order.len() as u64).sum());
         lists
-    }
-
-    fn learn(&mut self, index: usize, operation: &'h Operation) {
-        let Some(answer) = Answer::of(operation) else { return };
-        for (key, value) in sights(&answer) {
-            let list = self.by_key.entry(key).or_default();
-            if list.longest.is_none_or(|longest| longest.value.len() < value.len()) {
-                list.longest = Some(Sight { value, operation: index });
-            }
-        }
-        for (step, result) in answer.pairs() {
-            match (step, result) {
-                (Step::Get { key }, StepResult::Got(Some(Record { value, mod_revision, .. })))
-                    if key.starts_with(keys::LIST) =>
-                {
-                    self.by_key.entry(key).or_default().values.insert(*mod_revision, value);
-                }
-                (Step::Put { key, value, .. }, StepResult::Put) if key.starts_with(keys::LIST) => {
-                    self.by_key.entry(key).or_default().values.insert(answer.revision, value);
-                }
-                (Step::Get { .. } | Step::Put { .. } | Step::Delete { .. }, _) => {}
-            }
-        }
     }
 
     fn add_appends(&mut self, index: usize, operation: &'h Operation, verdict: &mut Verdict) {
@@ -308,20 +289,9 @@ impl<'h> Lists<'h> {
     }
 }
 
-/// The lists in an answer: what it read of them and what it made of them.
-fn sights<'h>(answer: &Answer<'h>) -> Vec<(&'h str, &'h str)> {
-    let mut sights = Vec::new();
-    for (step, result) in answer.pairs() {
-        match (step, result) {
-            (Step::Get { key }, StepResult::Got(Some(record))) => {
-                sights.push((key.as_str(), record.value.as_str()));
-            }
-            (Step::Put { key, value, .. }, StepResult::Put) => sights.push((key.as_str(), value.as_str())),
-            (Step::Get { .. } | Step::Put { .. } | Step::Delete { .. }, _) => {}
-        }
-    }
-    sights.retain(|(key, _)| key.starts_with(keys::LIST));
-    sights
+/// The lists in an answer, as it read them and as it made them, each with its revision.
+fn sights<'h>(answer: &Answer<'h>) -> impl Iterator<Item = (&'h str, &'h str, i64)> {
+    answer.values().filter(|(key, ..)| key.starts_with(keys::LIST))
 }
 
 fn elements(value: &str) -> impl Iterator<Item = &str> {

@@ -67,23 +67,21 @@ struct Writes<'h> {
 fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
     let mut by_key: BTreeMap<&str, Writes<'_>> = BTreeMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
-        let Call::Txn { then, otherwise, .. } = &operation.call else { continue };
-        let unknown = matches!(operation.outcome, Outcome::Unknown { .. });
-        for (key, change) in then.iter().chain(otherwise).filter_map(effect) {
+        for (key, change) in operation.call.steps().filter_map(effect) {
             if !key.starts_with(keys::REGISTER) {
                 continue;
             }
             let writes = by_key.entry(key).or_default();
             writes.leased |= matches!(change, Effect::Put(_, lease) if lease != 0);
-            if unknown {
-                writes.unknown.push(value_of(change));
+            if operation.outcome.is_unknown() {
+                writes.unknown.push(change.value());
             }
         }
         let Some(answer) = Answer::of(operation) else { continue };
         for (key, change) in answer.effects().filter(|(key, _)| key.starts_with(keys::REGISTER)) {
             let writes = by_key.entry(key).or_default();
             if writes.last.is_none_or(|(revision, ..)| revision < answer.revision) {
-                writes.last = Some((answer.revision, value_of(change), index));
+                writes.last = Some((answer.revision, change.value(), index));
             }
         }
     }
@@ -103,13 +101,6 @@ fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
                 )
             });
         }
-    }
-}
-
-fn value_of(effect: Effect<'_>) -> Option<&str> {
-    match effect {
-        Effect::Put(value, _) => Some(value),
-        Effect::Delete => None,
     }
 }
 

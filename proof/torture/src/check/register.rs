@@ -5,7 +5,7 @@
 //! of a revision is one of the value that some client was told it stands for. Local
 //! reads, which may be old, say nothing here.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
 use super::answer::Answer;
@@ -27,11 +27,8 @@ const SEARCHES: usize = 300;
 /// Judges all registers, those too that are written by the seed's calls.
 pub(super) fn check(history: &History, verdict: &mut Verdict) {
     let registers = Registers::gather(history);
-    let mut names: Vec<&&str> = registers.by_key.keys().collect();
-    names.sort_unstable();
     let mut hard = 0;
-    for key in names {
-        let Some(register) = registers.by_key.get(*key) else { continue };
+    for (key, register) in &registers.by_key {
         if register.leased {
             verdict.count("wgl.skipped_leased_keys", 1);
             continue;
@@ -75,7 +72,7 @@ struct Register<'h> {
 
 #[derive(Debug, Default)]
 struct Registers<'h> {
-    by_key: HashMap<&'h str, Register<'h>>,
+    by_key: BTreeMap<&'h str, Register<'h>>,
 }
 
 impl<'h> Registers<'h> {
@@ -85,12 +82,15 @@ impl<'h> Registers<'h> {
             registers.learn(operation);
         }
         for (index, operation) in history.operations.iter().enumerate() {
+            let (begun, ended) = (operation.begun, Some(operation.ended));
+            let blank = Item { begun, ended, operation: index, is: None, not: None, becomes: None };
             match &operation.call {
-                Call::Txn { .. } => registers.add_transaction(index, operation),
-                Call::SeedWrite { key, value } => {
-                    registers.add_seed_write(index, operation, key, value.as_deref());
+                Call::Txn { .. } => registers.add_transaction(operation, &blank),
+                Call::SeedWrite { key, .. } | Call::SeedRead { key } => {
+                    if let Some(register) = registers.register(key) {
+                        register.add_seed_call(operation, blank);
+                    }
                 }
-                Call::SeedRead { key } => registers.add_seed_read(index, operation, key),
             }
         }
         registers
@@ -103,13 +103,11 @@ impl<'h> Registers<'h> {
 
     /// Remembers which value clients were told a revision of a key stands for.
     fn learn(&mut self, operation: &'h Operation) {
-        if let Call::Txn { then, otherwise, .. } = &operation.call {
-            for step in then.iter().chain(otherwise) {
-                if let Step::Put { key, lease: Some(_), .. } = step
-                    && let Some(register) = self.register(key)
-                {
-                    register.leased = true;
-                }
+        for step in operation.call.steps() {
+            if let Step::Put { key, lease: Some(_), .. } = step
+                && let Some(register) = self.register(key)
+            {
+                register.leased = true;
             }
         }
         let Some(answer) = Answer::of(operation) else { return };
@@ -127,26 +125,19 @@ impl<'h> Registers<'h> {
         }
     }
 
-    fn add_transaction(&mut self, index: usize, operation: &'h Operation) {
+    /// Adds what a transaction says of each register; `blank` has its times and says nothing yet.
+    fn add_transaction(&mut self, operation: &'h Operation, blank: &Item) {
         let Call::Txn { compares, then, otherwise, local: false } = &operation.call else { return };
-        let mut touched: Vec<&str> = compares.iter().map(Compare::key).collect();
-        touched.extend(then.iter().chain(otherwise).map(Step::key));
-        touched.sort_unstable();
-        touched.dedup();
+        let steps = operation.call.steps().map(Step::key);
+        let touched: BTreeSet<_> = compares.iter().map(Compare::key).chain(steps).collect();
         for key in touched {
             let Some(register) = self.register(key) else { continue };
-            let blank = Item {
-                begun: operation.begun,
-                ended: None,
-                operation: index,
-                is: None,
-                not: None,
-                becomes: None,
-            };
+
             if let Some(answer) = Answer::of(operation) {
-                let item = register.answered(key, &answer, Item { ended: Some(operation.ended), ..blank });
+                let item = register.answered(key, &answer, blank.clone());
                 register.items.push(item);
-            } else if matches!(operation.outcome, Outcome::Unknown { .. }) {
+            } else if operation.outcome.is_unknown() {
+                let blank = Item { ended: None, ..*blank };
                 if let Some(becomes) = register.outcome_of(key, then) {
                     let is = register.guard(key, compares);
                     register.items.push(Item { is, becomes: Some(becomes), ..blank.clone() });
@@ -157,50 +148,27 @@ impl<'h> Registers<'h> {
             }
         }
     }
-
-    fn add_seed_write(
-        &mut self,
-        index: usize,
-        operation: &'h Operation,
-        key: &'h str,
-        value: Option<&'h str>,
-    ) {
-        let Some(register) = self.register(key) else { return };
-        let ended = match operation.outcome {
-            Outcome::SeedWritten => Some(operation.ended),
-            Outcome::Unknown { .. } => None,
-            Outcome::Failed { .. } | Outcome::Done { .. } | Outcome::SeedFound { .. } => return,
-        };
-        let becomes = Some(value.map_or(ABSENT, |value| register.state(value)));
-        register.items.push(Item {
-            begun: operation.begun,
-            ended,
-            operation: index,
-            is: None,
-            not: None,
-            becomes,
-        });
-    }
-
-    fn add_seed_read(&mut self, index: usize, operation: &'h Operation, key: &'h str) {
-        let Some(register) = self.register(key) else { return };
-        let Outcome::SeedFound { value } = &operation.outcome else { return };
-        let is = Some(if value.is_empty() { ABSENT } else { register.state(value) });
-        register.items.push(Item {
-            begun: operation.begun,
-            ended: Some(operation.ended),
-            operation: index,
-            is,
-            not: None,
-            becomes: None,
-        });
-    }
 }
 
 impl<'h> Register<'h> {
     fn state(&mut self, value: &'h str) -> State {
         let fresh = u32::try_from(self.states.len()).expect("a run has fewer than 2^32 values") + 1;
         *self.states.entry(value).or_insert(fresh)
+    }
+
+    /// Adds what one of the seed's calls says.
+    fn add_seed_call(&mut self, operation: &'h Operation, mut item: Item) {
+        match (&operation.call, &operation.outcome) {
+            (Call::SeedWrite { value, .. }, Outcome::SeedWritten | Outcome::Unknown { .. }) => {
+                item.ended = item.ended.filter(|_| !operation.outcome.is_unknown());
+                item.becomes = Some(value.as_ref().map_or(ABSENT, |value| self.state(value)));
+            }
+            (Call::SeedRead { .. }, Outcome::SeedFound { value }) => {
+                item.is = Some(if value.is_empty() { ABSENT } else { self.state(value) });
+            }
+            _ => return,
+        }
+        self.items.push(item);
     }
 
     /// The facts that an answered transaction tells of the key.

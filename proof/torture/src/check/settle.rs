@@ -10,10 +10,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
 use super::Verdict;
-use super::answer::{Answer, CHECK, Effect, effect, explains, matches};
+use super::answer::{Answer, CHECK, explains, matches, possible_effects};
 use super::floors::{Ceilings, Floor};
 use super::truth::{Fact, Truth};
-use crate::history::{Call, History, Nanos, Operation, Outcome, keys};
+use crate::history::{History, Nanos, Operation, Outcome, keys};
 
 /// The author of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,18 +39,16 @@ pub(super) struct Owners<'a, 'h> {
     settled: HashMap<usize, i64>,
 }
 
-/// Operations by what they would set or delete.
-type Index<'h, K> = HashMap<K, Vec<usize>>;
+/// Operations by what they would do: the key, and the value that they set or `None` if they delete it.
+type Index<'h> = HashMap<(&'h str, Option<&'h str>), Vec<usize>>;
 
 impl<'a, 'h> Owners<'a, 'h> {
     /// The author of every change, so far as answers with revisions and leases tell it.
     pub(super) fn claimed(history: &'h History, truth: &'a Truth<'h>, verdict: &mut Verdict) -> Self {
         let mut owners =
             Self { truth, history, by_place: vec![Owner::Nobody; truth.len()], settled: HashMap::new() };
-        for (index, operation) in history.operations.iter().enumerate() {
-            if let Some(answer) = Answer::of(operation).filter(Answer::writes) {
-                owners.claim(index, &answer, verdict);
-            }
+        for (index, answer) in Answer::all(history).filter(|(_, answer)| answer.writes()) {
+            owners.claim(index, &answer, verdict);
         }
         for place in owners.unowned() {
             let Some((_, facts)) = truth.change(place) else { continue };
@@ -123,19 +121,13 @@ impl<'a, 'h> Owners<'a, 'h> {
     /// Finds who made the changes that set something. `floors` tell what had been told
     /// before an operation began.
     pub(super) fn settle_puts(&mut self, floors: &[Floor]) {
-        let by_put: Index<'h, (&str, &str)> = self.index(is_unsettled, |effects, add| {
-            for (key, effect) in effects {
-                if let Effect::Put(value, _) = effect {
-                    add((key, value));
-                }
-            }
-        });
+        let unsettled = self.unsettled();
         for place in self.unowned() {
             let Some((revision, facts)) = self.truth.change(place) else { continue };
             let Some((key, value)) = facts.iter().find_map(put_of) else { continue };
             // All that fits is equally good, for what is unknown has no latest time; the
             // one that began first promises the least to everybody else.
-            let fitting = by_put.get(&(key, value)).into_iter().flatten().copied().filter(|index| {
+            let fitting = unsettled.get(&(key, Some(value))).into_iter().flatten().copied().filter(|index| {
                 !self.settled.contains_key(index)
                     && floor_of(floors, *index) < revision
                     && explains(self.operation(*index), self.truth, revision)
@@ -150,10 +142,10 @@ impl<'a, 'h> Owners<'a, 'h> {
     /// Finds who made the changes that only deleted something. `ceilings` tell what can't
     /// have happened yet when an operation ended.
     pub(super) fn settle_deletes(&mut self, floors: &[Floor], ceilings: &Ceilings) {
-        let by_delete = self.unsettled_deletes();
+        let unsettled = self.unsettled();
         for (key, places) in self.unowned_deletes() {
-            let mut coming: Vec<(i64, i64, usize)> = by_delete
-                .get(key)
+            let mut coming: Vec<(i64, i64, usize)> = unsettled
+                .get(&(key, None))
                 .into_iter()
                 .flatten()
                 .map(|index| (floor_of(floors, *index), self.deadline(*index, ceilings), *index))
@@ -163,20 +155,13 @@ impl<'a, 'h> Owners<'a, 'h> {
         }
     }
 
-    /// The operations that may have deleted a key and are not known to have done
-    /// something else.
-    fn unsettled_deletes(&self) -> Index<'h, &'h str> {
-        let mut found: Index<'h, &str> = self.index(is_unsettled, |effects, add| {
-            for (key, effect) in effects {
-                if effect == Effect::Delete {
-                    add(key);
-                }
-            }
-        });
-        for indexes in found.values_mut() {
-            indexes.retain(|index| !self.settled.contains_key(index));
-        }
-        found
+    /// The operations that may have changed something, were told no revision, and are not known yet to have
+    /// made a change.
+    fn unsettled(&self) -> Index<'h> {
+        self.index(|index, operation| {
+            matches!(operation.outcome, Outcome::Unknown { .. } | Outcome::SeedWritten)
+                && !self.settled.contains_key(&index)
+        })
     }
 
     /// The changes that only deleted something and have no owner: places and revisions.
@@ -221,29 +206,20 @@ impl<'a, 'h> Owners<'a, 'h> {
     /// The last revision at which an operation can have taken effect.
     fn deadline(&self, index: usize, ceilings: &Ceilings) -> i64 {
         let operation = self.operation(index);
-        match operation.outcome {
-            Outcome::SeedWritten => ceilings.at(operation.ended),
-            Outcome::Unknown { .. }
-            | Outcome::Failed { .. }
-            | Outcome::Done { .. }
-            | Outcome::SeedFound { .. } => i64::MAX,
-        }
+        if operation.outcome == Outcome::SeedWritten { ceilings.at(operation.ended) } else { i64::MAX }
     }
 
-    fn index<K: std::hash::Hash + Eq>(
-        &self,
-        which: fn(&Operation) -> bool,
-        keys: impl Fn(Vec<(&'h str, Effect<'h>)>, &mut dyn FnMut(K)),
-    ) -> Index<'h, K> {
-        let mut found: Index<'h, K> = HashMap::new();
+    /// The operations of which `which` holds.
+    fn index(&self, which: impl Fn(usize, &Operation) -> bool) -> Index<'h> {
+        let mut found = Index::new();
         for (index, operation) in self.history.operations.iter().enumerate() {
-            if which(operation) {
-                keys(possible_effects(&operation.call), &mut |key| {
-                    let places = found.entry(key).or_default();
-                    if places.last() != Some(&index) {
-                        places.push(index);
+            if which(index, operation) {
+                for (key, effect) in possible_effects(&operation.call) {
+                    let indexes = found.entry((key, effect.value())).or_default();
+                    if indexes.last() != Some(&index) {
+                        indexes.push(index);
                     }
-                });
+                }
             }
         }
         found
@@ -255,17 +231,7 @@ impl<'a, 'h> Owners<'a, 'h> {
         if orphans.is_empty() {
             return;
         }
-        let suspects: Index<'h, (&str, Option<&str>)> = self.index(
-            |operation| !matches!(operation.outcome, Outcome::SeedFound { .. }),
-            |effects, add| {
-                for (key, effect) in effects {
-                    match effect {
-                        Effect::Put(value, _) => add((key, Some(value))),
-                        Effect::Delete => add((key, None)),
-                    }
-                }
-            },
-        );
+        let suspects = self.index(|_, operation| !matches!(operation.outcome, Outcome::SeedFound { .. }));
         for place in orphans {
             let Some((revision, facts)) = self.truth.change(place) else { continue };
             let Some(first) = facts.first() else { continue };
@@ -326,9 +292,9 @@ impl<'a, 'h> Owners<'a, 'h> {
             })
             .collect();
         // So many deletions of a key are the work of as many operations, whichever.
-        let by_delete = self.unsettled_deletes();
+        let unsettled = self.unsettled();
         for (key, places) in self.unowned_deletes() {
-            let operations = by_delete.get(key).into_iter().flatten();
+            let operations = unsettled.get(&(key, None)).into_iter().flatten();
             let mut begun: Vec<Nanos> = operations.map(|index| self.operation(*index).begun).collect();
             begun.sort_unstable();
             for ((place, _), begun) in places.iter().zip(begun) {
@@ -343,21 +309,6 @@ impl<'a, 'h> Owners<'a, 'h> {
 
 fn floor_of(floors: &[Floor], index: usize) -> i64 {
     floors.get(index).map_or(0, |floor| floor.revision)
-}
-
-/// True if an operation may have changed something and was told no revision.
-fn is_unsettled(operation: &Operation) -> bool {
-    matches!(operation.outcome, Outcome::Unknown { .. } | Outcome::SeedWritten)
-}
-
-/// All that a call could change, whatever its compares say.
-fn possible_effects(call: &Call) -> Vec<(&str, Effect<'_>)> {
-    match call {
-        Call::Txn { then, otherwise, .. } => then.iter().chain(otherwise).filter_map(effect).collect(),
-        Call::SeedWrite { key, value: Some(value) } => vec![(key, Effect::Put(value, 0))],
-        Call::SeedWrite { key, value: None } => vec![(key, Effect::Delete)],
-        Call::SeedRead { .. } => Vec::new(),
-    }
 }
 
 fn put_of<'h>(fact: &Fact<'h>) -> Option<(&'h str, &'h str)> {

@@ -6,6 +6,8 @@
 //! never. That only allows more orders, so what is left undoubted is a contradiction
 //! among true answers.
 
+use std::collections::BTreeSet;
+
 use super::wgl::{Found, Item, search};
 
 /// States that one search visits.
@@ -17,13 +19,7 @@ const MAX_ITEMS: usize = 20_000;
 /// The operations of the smallest contradiction among `items` that was found in bounded
 /// time, with that many searches. `stuck` is where the search ended, and `pending` what it could not place there.
 pub(super) fn shrink(items: &[Item], stuck: usize, pending: &[usize], searches: usize) -> Vec<usize> {
-    let fallback = || {
-        let mut named: Vec<usize> =
-            pending.iter().filter_map(|item| items.get(*item)).map(|item| item.operation).collect();
-        named.sort_unstable();
-        named.dedup();
-        named
-    };
+    let fallback = || operations(items, pending);
     let Some(end) = items.get(stuck).and_then(|item| item.ended) else { return fallback() };
     // Items that began later have no part in it, and those that ended later may as well
     // be unknown.
@@ -32,22 +28,20 @@ pub(super) fn shrink(items: &[Item], stuck: usize, pending: &[usize], searches: 
         return fallback();
     }
     let mut shrinker = Shrinker { items: &early, left: searches };
-    let mut certain: Vec<usize> = (0..early.len())
-        .filter(|item| early.get(*item).is_some_and(|item| item.ended <= Some(end)))
-        .collect();
-    certain.retain(|item| early.get(*item).is_some_and(|item| item.ended.is_some()));
+    let has_ended = |item: &Item| item.ended.is_some_and(|ended| ended <= end);
+    let certain: Vec<usize> =
+        (0..early.len()).filter(|item| early.get(*item).is_some_and(has_ended)).collect();
     if !shrinker.contradicts(&certain) {
         return fallback();
     }
-    let mut named: Vec<usize> = shrinker
-        .minimize(certain)
-        .iter()
-        .filter_map(|item| early.get(*item))
-        .map(|item| item.operation)
-        .collect();
-    named.sort_unstable();
-    named.dedup();
-    named
+    operations(&early, &shrinker.minimize(certain))
+}
+
+/// The operations of some of the items, each once and in their order.
+fn operations(items: &[Item], some: &[usize]) -> Vec<usize> {
+    let named: BTreeSet<_> =
+        some.iter().filter_map(|item| items.get(*item)).map(|item| item.operation).collect();
+    named.into_iter().collect()
 }
 
 struct Shrinker<'a> {

@@ -7,10 +7,10 @@
 //!
 //! Nothing here looks at what clients asked or were told.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use crate::history::{Event, History, NodeState, Record, WatchLog, WatchNote};
+use crate::history::{Event, History, NodeState, Record};
 
 const CHECK: &str = "truth";
 
@@ -41,7 +41,7 @@ impl<'h> Truth<'h> {
     pub(super) fn gather(history: &'h History, verdict: &mut Verdict) -> Self {
         let mut told: Vec<(&'h Event, u32)> = Vec::new();
         for watch in history.watches.iter().filter(|watch| watch.prefix.is_empty()) {
-            told.extend(events_of(watch).map(|event| (event, watch.watcher)));
+            told.extend(watch.events().map(|event| (event, watch.watcher)));
         }
         told.sort_by(|(one, _), (other, _)| {
             one.mod_revision.cmp(&other.mod_revision).then_with(|| one.key.cmp(&other.key))
@@ -62,15 +62,9 @@ impl<'h> Truth<'h> {
         for same in told.chunk_by(|(one, _), (other, _)| one.key == other.key) {
             let Some((first, by)) = same.first() else { continue };
             keys += 1;
-            let mut counted = None;
-            let mut told_by: Vec<u32> = same.iter().map(|(_, watcher)| *watcher).collect();
-            told_by.sort_unstable();
-            for watcher in told_by {
-                // A watcher that tells a change again, after it resumed, tells one
-                // change.
-                if counted.replace(watcher) != Some(watcher) {
-                    *tellers.entry(watcher).or_default() += 1;
-                }
+            // A watcher that tells a change again, after it resumed, tells one change.
+            for watcher in same.iter().map(|(_, watcher)| *watcher).collect::<BTreeSet<_>>() {
+                *tellers.entry(watcher).or_default() += 1;
             }
             if let Some((other, watcher)) = same.iter().find(|(other, _)| other.record != first.record) {
                 verdict.problem((CHECK, "disagreement"), Some(&first.key), &[], || {
@@ -217,17 +211,6 @@ impl<'h> Truth<'h> {
             }
         }
     }
-}
-
-/// All events that a watcher was told.
-pub(super) fn events_of(watch: &WatchLog) -> impl Iterator<Item = &Event> {
-    watch.notes.iter().flat_map(|note| match note {
-        WatchNote::Events { events, .. } => events.as_slice(),
-        WatchNote::Opened { .. }
-        | WatchNote::Progress { .. }
-        | WatchNote::Compacted { .. }
-        | WatchNote::Lost { .. } => &[],
-    })
 }
 
 /// Checks that a change follows from the record before it.

@@ -73,7 +73,7 @@ pub(super) fn search(items: &[Item], states: usize) -> Found {
 }
 
 /// One step of the search: what was taken and what can be taken next.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Frame {
     /// The state before it.
     state: State,
@@ -94,7 +94,6 @@ struct Search<'a> {
     /// places are one more than the items', with 0 as its head and its end.
     next: Vec<usize>,
     previous: Vec<usize>,
-    by_begun: Vec<usize>,
     taken: Vec<bool>,
     /// The items of unknown outcome by the state they lead to, by beginning.
     unknown: BTreeMap<State, Vec<usize>>,
@@ -128,7 +127,6 @@ impl<'a> Search<'a> {
             marks: items.iter().map(|_| (u128::from(dice.next()) << 64) | u128::from(dice.next())).collect(),
             next: vec![0; items.len() + 1],
             previous: vec![0; items.len() + 1],
-            by_begun,
             taken: vec![false; items.len()],
             unknown,
             wanted: items.iter().filter_map(|item| item.is).collect(),
@@ -140,7 +138,7 @@ impl<'a> Search<'a> {
             deepest: (usize::MAX, 0, Vec::new()),
         };
         let mut last = 0;
-        for item in &search.by_begun {
+        for item in by_begun {
             search.next[last] = item + 1;
             search.previous[item + 1] = last;
             last = item + 1;
@@ -151,13 +149,7 @@ impl<'a> Search<'a> {
     }
 
     fn run(mut self, states: usize) -> Found {
-        let mut frames = vec![Frame {
-            state: self.state,
-            without: None,
-            taken: Vec::new(),
-            choices: Vec::new(),
-            widened: false,
-        }];
+        let mut frames = vec![Frame { state: self.state, ..Frame::default() }];
         if !self.enter(&mut frames[0]) {
             return self.contradiction();
         }
@@ -179,13 +171,8 @@ impl<'a> Search<'a> {
                 }
                 continue;
             };
-            let mut frame = Frame {
-                state: self.state,
-                without: self.without,
-                taken: vec![choice],
-                choices: Vec::new(),
-                widened: false,
-            };
+            let mut frame =
+                Frame { state: self.state, without: self.without, taken: vec![choice], ..Frame::default() };
             self.without = self.items[choice].ended.is_none().then_some(self.state);
             self.take(choice);
             if self.enter(&mut frame) {

@@ -4,7 +4,6 @@
 use kvorum_rig::dice::Dice;
 
 use super::super::answer::Answer;
-use super::super::truth::events_of;
 use crate::history::{
     Call, Compare, Event, History, Operation, Outcome, Record, Step, StepResult, WatchNote,
 };
@@ -44,7 +43,7 @@ fn results(operation: &mut Operation) -> Option<(&mut i64, &mut Vec<StepResult>)
 
 /// All records that a key ever had, by all watchers.
 fn state_at(history: &History, key: &str, revision: i64) -> Option<Record> {
-    let events = events_of(&history.watches[0]);
+    let events = history.watches[0].events();
     let last = events
         .filter(|event| event.key == key && event.mod_revision <= revision)
         .max_by_key(|event| event.mod_revision);

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::{assert_sound, check, kinds, sound};
-use crate::check::truth::events_of;
 use crate::history::{History, Moment, RestoredState};
 
 /// The state at a revision of the sound history, as a restore would give it.
 fn restored(revision: i64) -> RestoredState {
     let history = sound();
     let mut records = BTreeMap::new();
-    for event in events_of(&history.watches[0]).filter(|event| event.mod_revision <= revision) {
+    for event in history.watches[0].events().filter(|event| event.mod_revision <= revision) {
         match &event.record {
             Some(record) => drop(records.insert(event.key.clone(), record.clone())),
             None => drop(records.remove(&event.key)),

@@ -22,7 +22,7 @@ fn lost() -> WatchNote {
 /// The changes of these revisions, in one message.
 fn message(revisions: &[i64], only: &str) -> WatchNote {
     let history = sound();
-    let all: Vec<Event> = super::super::truth::events_of(&history.watches[1]).cloned().collect();
+    let all: Vec<Event> = history.watches[1].events().cloned().collect();
     let mut events = Vec::new();
     for revision in revisions {
         let of_revision = all.iter().filter(|event| event.mod_revision == *revision);
