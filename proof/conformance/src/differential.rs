@@ -5,12 +5,13 @@
 //! alone, so that one that fails can be repeated without those before it.
 
 use std::cell::RefCell;
-use std::fmt::{self, Write};
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use clap::Args;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 use tokio::runtime::Handle;
@@ -110,18 +111,31 @@ impl fmt::Display for Difference {
 }
 
 /// Which sequences are run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// Everything that is random follows from it.
-    pub seed: u64,
-    /// The number of the first sequence.
+    /// How many sequences of calls.
+    #[arg(long, default_value_t = 10_000)]
+    pub sequences: u64,
+    /// The number of the first sequence, to repeat one.
+    #[arg(long, default_value_t = 0)]
     pub first: u64,
-    /// How many.
-    pub count: u64,
-    /// How many calls each has.
-    pub lengths: RangeInclusive<usize>,
-    /// After how many differing sequences it ends.
+    /// What all choices follow from.
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
+    /// How many calls a sequence has, from..to.
+    #[arg(long, default_value = "1..30", value_parser = lengths)]
+    pub steps: RangeInclusive<usize>,
+    /// After how many differing sequences a worker ends.
+    #[arg(long, default_value_t = 1)]
     pub differences: usize,
+}
+
+fn lengths(text: &str) -> Result<RangeInclusive<usize>, String> {
+    let numbers = text.split_once("..").and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
+    match numbers {
+        Some((from, to)) if from <= to => Ok(from..=to),
+        _ => Err("expected FROM..TO".into()),
+    }
 }
 
 /// The results of a comparison.
@@ -147,30 +161,20 @@ impl Findings {
 
     /// A line to be read, and the differences before it.
     pub fn report(&self, plan: &Plan, took: Duration) -> String {
-        let mut text = String::new();
-        for difference in &self.differences {
-            write!(
-                text,
-                "{difference}repeat it with --seed {} --first {} --sequences 1 --steps {}..{}\n\n",
-                plan.seed,
-                difference.number,
-                plan.lengths.start(),
-                plan.lengths.end()
+        let (seed, from, to) = (plan.seed, plan.steps.start(), plan.steps.end());
+        let tell = |difference: &Difference| {
+            let first = difference.number;
+            format!(
+                "{difference}repeat it with --seed {seed} --first {first} --sequences 1 --steps {from}..{to}\n\n"
             )
-            .expect("a string takes all");
-        }
-        writeln!(
-            text,
-            "{} sequences, {} calls, {} differences, {} left early, seed {}, {:.1} s",
-            self.sequences,
-            self.calls,
-            self.differences.len(),
-            self.left_early,
-            plan.seed,
+        };
+        let Self { sequences, calls, left_early, differences } = self;
+        let sum = format!(
+            "{sequences} sequences, {calls} calls, {} differences, {left_early} left early, seed {seed}, {:.1} s\n",
+            differences.len(),
             took.as_secs_f64()
-        )
-        .expect("a string takes all");
-        text
+        );
+        differences.iter().map(tell).chain([sum]).collect()
     }
 }
 
@@ -219,7 +223,7 @@ pub fn run_sequence(
     findings: &mut Findings,
 ) -> Result<(), Stopped> {
     let mut runner = runner(plan.seed, number);
-    let tree = sequences(plan.lengths.clone())
+    let tree = sequences(plan.steps.clone())
         .new_tree(&mut runner)
         .expect("no choice of a sequence is ever rejected");
     let calls = tree.current();
@@ -287,7 +291,7 @@ pub async fn run(plan: &Plan, pairs: Vec<Servers>) -> Result<Findings, Stopped> 
             let mut findings = Findings::default();
             while findings.differences.len() < plan.differences {
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= plan.first + plan.count {
+                if number >= plan.first + plan.sequences {
                     break;
                 }
                 run_sequence(&mut servers, &plan, number, &mut findings)?;
@@ -359,12 +363,12 @@ mod tests {
     }
 
     fn plan() -> Plan {
-        Plan { seed: 7, first: 0, count: 200, lengths: 1..=30, differences: 1 }
+        Plan { seed: 7, first: 0, sequences: 200, steps: 1..=30, differences: 1 }
     }
 
     fn run_all(pair: &mut Fakes, plan: &Plan) -> Findings {
         let mut findings = Findings::default();
-        for number in plan.first..plan.first + plan.count {
+        for number in plan.first..plan.first + plan.sequences {
             run_sequence(pair, plan, number, &mut findings).unwrap();
             if !findings.differences.is_empty() {
                 break;
@@ -396,10 +400,10 @@ mod tests {
 
     #[test]
     fn a_false_answer_that_is_not_repeated_is_told_as_it_was() {
-        let plan = Plan { lengths: 30..=30, ..plan() };
+        let plan = Plan { steps: 30..=30, ..plan() };
         let number =
             run_all(&mut Fakes { forgetful: usize::MAX, excused: false }, &plan).differences[0].number;
-        let plan = Plan { first: number, count: 1, ..plan };
+        let plan = Plan { first: number, sequences: 1, ..plan };
         let findings = run_all(&mut Fakes { forgetful: 1, excused: false }, &plan);
         let difference = findings.differences.first().expect("it was seen once");
         assert_eq!((difference.calls.len(), difference.is_repeatable), (30, false));
@@ -412,7 +416,7 @@ mod tests {
         let number = all.differences[0].number;
         let again = run_all(
             &mut Fakes { forgetful: usize::MAX, excused: false },
-            &Plan { first: number, count: 1, ..plan() },
+            &Plan { first: number, sequences: 1, ..plan() },
         );
         assert_eq!(again.differences[0].calls, all.differences[0].calls);
     }

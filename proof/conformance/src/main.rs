@@ -5,9 +5,8 @@
 //! be asked.
 
 use std::io::{self, Write};
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::{Args, Parser, Subcommand};
 use kvorum_conformance::differential::{self, Plan, Servers};
@@ -26,12 +25,14 @@ struct Cli {
     command: Option<Command>,
     #[command(flatten)]
     compare: Option<Compare>,
+    #[command(flatten)]
+    plan: Plan,
 }
 
 #[derive(Subcommand)]
 enum Command {
     /// Watches while writers write, and checks what was seen.
-    Watch(Watch),
+    Watch(watch::Plan),
 }
 
 #[derive(Args)]
@@ -42,59 +43,14 @@ struct Compare {
     /// The servers to compare, as many.
     #[arg(long, value_delimiter = ',', required = true)]
     right: Vec<String>,
-    /// How many sequences of calls.
-    #[arg(long, default_value_t = 10_000)]
-    sequences: u64,
-    /// The number of the first sequence, to repeat one.
-    #[arg(long, default_value_t = 0)]
-    first: u64,
-    /// What all choices follow from.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// How many calls a sequence has, from..to.
-    #[arg(long, default_value = "1..30", value_parser = lengths)]
-    steps: RangeInclusive<usize>,
-    /// After how many differing sequences a worker ends.
-    #[arg(long, default_value_t = 1)]
-    differences: usize,
-}
-
-#[derive(Args)]
-struct Watch {
-    /// The nodes of one cluster, HOST:PORT.
-    #[arg(long, value_delimiter = ',', required = true)]
-    endpoints: Vec<String>,
-    /// How long is written.
-    #[arg(long, default_value_t = 10)]
-    seconds: u64,
-    /// How many write at the same time.
-    #[arg(long, default_value_t = 4)]
-    writers: usize,
-    /// How many watch.
-    #[arg(long, default_value_t = 12)]
-    watchers: usize,
-    /// What all choices follow from.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Ask for no progress: etcd before 3.5.8 may tell it too early.
-    #[arg(long)]
-    no_progress: bool,
-}
-
-fn lengths(text: &str) -> Result<RangeInclusive<usize>, String> {
-    let numbers = text.split_once("..").and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
-    match numbers {
-        Some((from, to)) if from <= to => Ok(from..=to),
-        _ => Err("expected FROM..TO".into()),
-    }
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let cli = Cli::parse();
     let result = match (cli.command, cli.compare) {
-        (Some(Command::Watch(args)), _) => check_watches(args).await,
-        (None, Some(args)) => compare(args).await,
+        (Some(Command::Watch(plan)), _) => check_watches(&plan).await,
+        (None, Some(args)) => compare(args, &cli.plan).await,
         (None, None) => Err("nothing to do; see --help".into()),
     };
     match result {
@@ -109,38 +65,23 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn compare(args: Compare) -> Result<bool, Box<dyn std::error::Error>> {
+async fn compare(args: Compare, plan: &Plan) -> Result<bool, Box<dyn std::error::Error>> {
     if args.left.len() != args.right.len() {
         return Err("--left and --right must name as many servers".into());
     }
-    let plan = Plan {
-        seed: args.seed,
-        first: args.first,
-        count: args.sequences,
-        lengths: args.steps,
-        differences: args.differences,
-    };
+
     let mut pairs = Vec::new();
     for (left, right) in args.left.iter().zip(&args.right) {
         pairs.push(Servers::connect(left, right).await?);
     }
     let started = Instant::now();
-    let findings = differential::run(&plan, pairs).await?;
-    io::stdout().write_all(findings.report(&plan, started.elapsed()).as_bytes())?;
+    let findings = differential::run(plan, pairs).await?;
+    io::stdout().write_all(findings.report(plan, started.elapsed()).as_bytes())?;
     Ok(findings.differences.is_empty())
 }
 
-async fn check_watches(args: Watch) -> Result<bool, Box<dyn std::error::Error>> {
-    let plan = watch::Plan {
-        endpoints: args.endpoints,
-        duration: Duration::from_secs(args.seconds),
-        writers: args.writers,
-        watchers: args.watchers,
-        seed: args.seed,
-        progress: !args.no_progress,
-        settle: Duration::from_secs(30),
-    };
-    let report = watch::observe(&plan).await?;
+async fn check_watches(plan: &watch::Plan) -> Result<bool, Box<dyn std::error::Error>> {
+    let report = watch::observe(plan).await?;
     write!(io::stdout(), "{report}")?;
     Ok(report.violations.is_empty())
 }

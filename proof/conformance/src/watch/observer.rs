@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Args;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_rig::dice::Dice;
 use kvorum_rig::watch::Promise;
@@ -36,26 +37,33 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often watchers ask how far they are.
 const PROGRESS: Duration = Duration::from_millis(300);
 
+/// How long everything may take to be told after the last write.
+const SETTLE: Duration = Duration::from_secs(30);
+
 /// The largest message: what was missed while a node was away may come at once.
 const MESSAGE: usize = 256 << 20;
 
 /// The scope of an observation, and its length.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
 pub struct Plan {
-    /// The nodes of one cluster, `HOST:PORT`.
+    /// The nodes of one cluster, HOST:PORT.
+    #[arg(long, value_delimiter = ',', required = true)]
     pub endpoints: Vec<String>,
     /// How long is written.
-    pub duration: Duration,
+    #[arg(long, default_value_t = 10)]
+    pub seconds: u64,
     /// How many write at the same time.
+    #[arg(long, default_value_t = 4)]
     pub writers: usize,
     /// How many watch.
+    #[arg(long, default_value_t = 12)]
     pub watchers: usize,
-    /// All choices follow from it; when they fall together is up to the machine.
+    /// What all choices follow from.
+    #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// True if watchers ask for progress.
-    pub progress: bool,
-    /// How long everything may take to be told after the last write.
-    pub settle: Duration,
+    /// Ask for no progress: etcd before 3.5.8 may tell it too early.
+    #[arg(long)]
+    pub no_progress: bool,
 }
 
 /// The results of an observation.
@@ -82,17 +90,12 @@ impl fmt::Display for Report {
         for violation in self.violations.iter().take(20) {
             writeln!(out, "{violation}")?;
         }
+        let Self { answered, unanswered, revisions, events, progress, resumptions, violations } = self;
         writeln!(
             out,
-            "{} writes, {} of unknown outcome, {} revisions, {} events told, {} times progress, {} resumptions, \
-             {} violations",
-            self.answered,
-            self.unanswered,
-            self.revisions,
-            self.events,
-            self.progress,
-            self.resumptions,
-            self.violations.len()
+            "{answered} writes, {unanswered} of unknown outcome, {revisions} revisions, {events} events told, \
+             {progress} times progress, {resumptions} resumptions, {} violations",
+            violations.len()
         )
     }
 }
@@ -150,12 +153,12 @@ pub async fn observe(plan: &Plan) -> Result<Report, ServerError> {
     let watchers: Vec<_> = (0..plan.watchers)
         .map(|number| {
             let watcher = choose_watcher(&nodes, &mut dice, number, base);
-            tokio::spawn(follow(nodes.clone(), plan.clone(), watcher, number, reached.clone()))
+            tokio::spawn(follow(nodes.clone(), !plan.no_progress, watcher, number, reached.clone()))
         })
         .collect();
 
     let writes = Arc::new(Mutex::new(Vec::new()));
-    let end = Instant::now() + plan.duration;
+    let end = Instant::now() + Duration::from_secs(plan.seconds);
     let tasks: Vec<_> = (0..plan.writers)
         .map(|number| tokio::spawn(write(nodes.clone(), dice.fork(), number, end, writes.clone())))
         .collect();
@@ -163,7 +166,7 @@ pub async fn observe(plan: &Plan) -> Result<Report, ServerError> {
         writer.await.expect("a writer does not panic");
     }
     let last = write_last(&nodes, plan, &writes).await?;
-    goal.send_replace(Some((last, Instant::now() + plan.settle)));
+    goal.send_replace(Some((last, Instant::now() + SETTLE)));
 
     let mut report = Report::default();
     let mut told = Vec::new();
@@ -214,7 +217,7 @@ async fn retry<T, F>(
 where
     F: Future<Output = Result<T, Status>>,
 {
-    let end = Instant::now() + plan.settle;
+    let end = Instant::now() + SETTLE;
     let mut at = 0;
     loop {
         match call(nodes.kv(at)).await {
@@ -374,7 +377,7 @@ async fn is_current(mut kv: KvClient<Channel>) -> bool {
 /// Watches until the goal has been told, or its time is over.
 async fn follow(
     nodes: Nodes,
-    plan: Plan,
+    progress: bool,
     mut watcher: Watcher,
     number: usize,
     mut goal: watch::Receiver<Option<Goal>>,
@@ -386,7 +389,7 @@ async fn follow(
             key: watcher.keys.key.clone(),
             range_end: watcher.keys.end.clone(),
             start_revision: place.next.unwrap_or(0),
-            progress_notify: plan.progress,
+            progress_notify: progress,
             prev_kv: watcher.with_previous,
             fragment: number % 4 == 3,
             ..Default::default()
@@ -394,7 +397,7 @@ async fn follow(
         if (place.next.is_some() || is_current(nodes.kv(at)).await)
             && let Ok(mut stream) = open(nodes.channel(at), request, number.is_multiple_of(2)).await
         {
-            while listen(&mut stream, &mut watcher, &mut place, plan.progress, &mut goal).await {}
+            while listen(&mut stream, &mut watcher, &mut place, progress, &mut goal).await {}
         }
         if place.is_done(*goal.borrow()) {
             return watcher;
@@ -442,27 +445,20 @@ async fn listen(
 
 /// Writes a message into the history; false when the server ended the watch.
 fn note(message: &pb::WatchResponse, watcher: &mut Watcher, place: &mut Place) -> bool {
-    let revision = message.header.as_ref().map_or(0, |header| header.revision);
     if message.canceled {
         return false;
     }
-    if message.created {
-        place.next.get_or_insert(revision + 1);
-        watcher.messages.push(Message::Created { revision });
-        place.kept = watcher.messages.len();
-        return true;
-    }
-    if message.events.is_empty() {
-        place.next = place.next.max(Some(revision + 1));
-        watcher.messages.push(Message::Progress { revision });
-        place.kept = watcher.messages.len();
-        return true;
-    }
+    let revision = message.header.as_ref().map_or(0, |header| header.revision);
     let events: Vec<_> = message.events.iter().map(Event::from_proto).collect();
-    let last = events.last().map(|event| event.revision);
-    watcher.messages.push(Message::Events { events, fragment: message.fragment });
-    if !message.fragment {
-        place.next = place.next.max(last.map(|last| last + 1));
+    let (told, next) = match events.last().map(|event| event.revision) {
+        _ if message.created => (Message::Created { revision }, place.next.unwrap_or(revision + 1)),
+        None => (Message::Progress { revision }, revision + 1),
+        Some(last) => (Message::Events { events, fragment: message.fragment }, last + 1),
+    };
+    let is_whole = !matches!(told, Message::Events { fragment: true, .. });
+    watcher.messages.push(told);
+    if is_whole {
+        place.next = place.next.max(Some(next));
         place.kept = watcher.messages.len();
     }
     true
@@ -480,7 +476,7 @@ async fn collect_truth(
 ) -> Result<Truth, ServerError> {
     let mut truth = None;
     for (at, endpoint) in plan.endpoints.iter().enumerate() {
-        let of_node = history_of(nodes, at, base, last, plan.settle)
+        let of_node = history_of(nodes, at, base, last)
             .await
             .map_err(|status| ServerError::Prepare { endpoint: endpoint.clone(), status })?;
         match &truth {
@@ -500,14 +496,8 @@ async fn collect_truth(
     Ok(truth.unwrap_or_default())
 }
 
-async fn history_of(
-    nodes: &Nodes,
-    at: usize,
-    base: i64,
-    last: i64,
-    patience: Duration,
-) -> Result<Truth, Status> {
-    let end = Instant::now() + patience;
+async fn history_of(nodes: &Nodes, at: usize, base: i64, last: i64) -> Result<Truth, Status> {
+    let end = Instant::now() + SETTLE;
     let keys = nodes.all();
     let request = pb::WatchCreateRequest {
         key: keys.key,
@@ -518,7 +508,7 @@ async fn history_of(
     };
     let mut stream = loop {
         // A node that was started only now may not answer yet.
-        match timeout(patience, open(nodes.channel(at), request.clone(), false)).await {
+        match timeout(SETTLE, open(nodes.channel(at), request.clone(), false)).await {
             Ok(Ok(stream)) => break stream,
             Ok(Err(status)) if Instant::now() > end => return Err(status),
             Err(_) => return Err(Status::deadline_exceeded("the watch is not created")),
