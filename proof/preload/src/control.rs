@@ -3,49 +3,24 @@
 //! Must never fail silently: a run whose faults don't work would prove nothing, so a
 //! control file that is named and can't be used ends the process.
 
-use std::sync::atomic::{AtomicPtr, AtomicU64, AtomicUsize, Ordering};
+use std::ffi::CStr;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use libc::{c_char, c_int};
+use libc::c_int;
 
 use crate::{clock, layout};
 
 /// The exit code of a process whose control file can't be used.
 const UNUSABLE: c_int = 97;
 
-static WORDS: AtomicPtr<AtomicU64> = AtomicPtr::new(std::ptr::null_mut());
-static DATA: Folder = Folder::unknown();
-static ARCHIVE: Folder = Folder::unknown();
+// These are set before the program begins, and only read from then on, which never waits.
+static WORDS: OnceLock<&[AtomicU64]> = OnceLock::new();
+/// The data folder, without a slash at its end.
+pub(crate) static DATA: OnceLock<&[u8]> = OnceLock::new();
+/// The folder of the archive, likewise.
+pub(crate) static ARCHIVE: OnceLock<&[u8]> = OnceLock::new();
 static RANDOM: AtomicU64 = AtomicU64::new(0);
-
-/// A folder that the environment names.
-struct Folder {
-    name: AtomicPtr<c_char>,
-    length: AtomicUsize,
-}
-
-impl Folder {
-    const fn unknown() -> Self {
-        Self { name: AtomicPtr::new(std::ptr::null_mut()), length: AtomicUsize::new(0) }
-    }
-
-    /// # Safety
-    /// `name` is a string of the environment.
-    unsafe fn set(&self, name: *mut c_char) {
-        // SAFETY: as the caller promises, it is a C string.
-        self.length.store(unsafe { libc::strlen(name) }, Ordering::Relaxed);
-        self.name.store(name, Ordering::Release);
-    }
-
-    /// Its name, without a slash at its end.
-    fn get(&self) -> Option<&'static [u8]> {
-        let name = self.name.load(Ordering::Acquire);
-        if name.is_null() {
-            return None;
-        }
-        // SAFETY: name and length are of one string of the environment, which outlives all calls.
-        Some(unsafe { std::slice::from_raw_parts(name.cast(), self.length.load(Ordering::Relaxed)) })
-    }
-}
 
 /// Called by the dynamic linker before the program begins.
 #[used]
@@ -54,40 +29,36 @@ static BEGIN: extern "C" fn() = begin;
 
 extern "C" fn begin() {
     clock::begin();
-    // SAFETY: the names are C strings, and no thread that could change the environment
-    // runs yet.
-    let [control, data, archive] = [layout::ENV_CONTROL, layout::ENV_DATA, layout::ENV_ARCHIVE]
-        .map(|name| unsafe { libc::getenv(name.as_ptr()) });
-    if control.is_null() {
-        return;
-    }
-    if data.is_null() {
+    let Some(control) = variable(layout::ENV_CONTROL) else { return };
+    let Some(data) = variable(layout::ENV_DATA) else {
         give_up(b"the torture library was given a control file and no data folder\n");
-    }
-    // SAFETY: both are strings of the environment.
-    unsafe {
-        DATA.set(data);
-        if !archive.is_null() {
-            ARCHIVE.set(archive);
-        }
+    };
+    DATA.get_or_init(|| data.to_bytes());
+    if let Some(archive) = variable(layout::ENV_ARCHIVE) {
+        ARCHIVE.get_or_init(|| archive.to_bytes());
     }
     let words = map(control);
-    // SAFETY: `map` gives as many words as the layout has.
-    let magic = unsafe { (*words.add(layout::MAGIC)).load(Ordering::Relaxed) };
-    if magic != layout::MAGIC_VALUE {
+    if words.get(layout::MAGIC).is_none_or(|magic| magic.load(Ordering::Relaxed) != layout::MAGIC_VALUE) {
         give_up(b"the torture library was given a file that is no control file\n");
     }
-    // SAFETY: as above.
-    RANDOM.store(unsafe { (*words.add(layout::SEED)).load(Ordering::Relaxed) }, Ordering::Relaxed);
-    WORDS.store(words, Ordering::Release);
+    WORDS.get_or_init(|| words);
+    RANDOM.store(get(layout::SEED), Ordering::Relaxed);
 }
 
-fn map(path: *const c_char) -> *mut AtomicU64 {
+fn variable(name: &CStr) -> Option<&'static CStr> {
+    // SAFETY: no thread that could change the environment runs yet, and its strings outlive all calls.
+    unsafe {
+        let value = libc::getenv(name.as_ptr());
+        (!value.is_null()).then(|| CStr::from_ptr(value))
+    }
+}
+
+fn map(path: &CStr) -> &'static [AtomicU64] {
     let size = layout::WORDS * size_of::<u64>();
-    // SAFETY: the path is a C string; the mapping is new, and is never unmapped. A file
+    // SAFETY: the path is a C string; the mapping is new, aligned to a page, and never unmapped. A file
     // that is too short is found before it is touched.
     unsafe {
-        let fd = libc::open(path, libc::O_RDWR | libc::O_CLOEXEC);
+        let fd = libc::open(path.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC);
         if fd < 0 {
             give_up(b"the torture library can't open its control file\n");
         }
@@ -100,7 +71,7 @@ fn map(path: *const c_char) -> *mut AtomicU64 {
             give_up(b"the torture library can't map its control file\n");
         }
         libc::close(fd);
-        mapped.cast()
+        std::slice::from_raw_parts(mapped.cast(), layout::WORDS)
     }
 }
 
@@ -115,13 +86,7 @@ fn give_up(message: &[u8]) -> ! {
 /// A word of the control file; `None` where there is none.
 pub(crate) fn word(place: usize) -> Option<&'static AtomicU64> {
     debug_assert!(place < layout::WORDS);
-    let words = WORDS.load(Ordering::Acquire);
-    if words.is_null() || place >= layout::WORDS {
-        return None;
-    }
-    // SAFETY: the mapping holds `layout::WORDS` words, is aligned to a page, and stays
-    // until the process ends.
-    Some(unsafe { &*words.add(place) })
+    WORDS.get()?.get(place)
 }
 
 /// The value of a word; 0 where there is no control file.
@@ -157,14 +122,4 @@ fn random() -> u64 {
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
-}
-
-/// The data folder, without a slash at its end.
-pub(crate) fn data_folder() -> Option<&'static [u8]> {
-    DATA.get()
-}
-
-/// The folder of the archive, likewise.
-pub(crate) fn archive_folder() -> Option<&'static [u8]> {
-    ARCHIVE.get()
 }

@@ -4,6 +4,7 @@
 //! something is to go wrong: nothing is remembered that a reused descriptor could make
 //! wrong. RocksDB's own account of itself (`LOG`) is left alone.
 
+use std::io::Write as _;
 use std::sync::atomic::Ordering;
 
 use libc::{c_int, c_long, c_uint, c_void, iovec, off_t, size_t, ssize_t};
@@ -114,7 +115,7 @@ fn is_archive_troubled() -> bool {
 }
 
 fn is_of_archive(fd: c_int) -> bool {
-    let Some(archive) = control::archive_folder() else { return false };
+    let Some(archive) = control::ARCHIVE.get() else { return false };
     let mut path = [0; MAX_PATH];
     path_of(fd, &mut path).is_some_and(|path| inside(path, archive).is_some())
 }
@@ -132,7 +133,7 @@ fn is_struck(fd: c_int) -> bool {
 
 /// The folder in which a descriptor's file lies; 0 if it is none of the data folder's.
 fn folder_of(fd: c_int) -> u64 {
-    let Some(data) = control::data_folder() else { return 0 };
+    let Some(data) = control::DATA.get() else { return 0 };
     let mut path = [0; MAX_PATH];
     let Some(path) = path_of(fd, &mut path) else { return 0 };
     let Some(inside) = inside(path, data) else { return 0 };
@@ -149,23 +150,9 @@ fn folder_of(fd: c_int) -> u64 {
 }
 
 fn path_of(fd: c_int, into: &mut [u8; MAX_PATH]) -> Option<&[u8]> {
-    const FOLDER: &[u8] = b"/proc/self/fd/";
+    // Formatting allocates nothing, and the bytes behind the longest number stay 0, which ends the name.
     let mut link = [0_u8; 32];
-    let (folder, number) = link.split_at_mut(FOLDER.len());
-    folder.copy_from_slice(FOLDER);
-    let mut left = u32::try_from(fd).ok()?;
-    let mut digits = 1;
-    while left >= 10_u32.pow(digits) && digits < 9 {
-        digits += 1;
-    }
-    // The byte behind the digits stays 0, which ends the name.
-    for digit in number.get_mut(..digits as usize)?.iter_mut().rev() {
-        *digit = b'0' + (left % 10) as u8;
-        left /= 10;
-    }
-    if left > 0 {
-        return None;
-    }
+    write!(link.as_mut_slice(), "/proc/self/fd/{fd}").ok()?;
     // SAFETY: the name is a C string, and as many bytes may be written as there are.
     let length = without_errno(|| unsafe {
         let name = link.as_ptr();
