@@ -18,7 +18,7 @@ pub const DENIED: &str = "etcdserver: permission denied";
 
 /// One answer, or the refusal.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Reply {
     /// To a read.
     Range(pb::RangeResponse),
     /// To a write.
@@ -63,7 +63,7 @@ pub enum Answer {
     },
 }
 
-impl Answer {
+impl Reply {
     /// True if it is a refusal in these words.
     pub fn is_refusal(&self, words: &str) -> bool {
         matches!(self, Self::Refused { message, .. } if message == words)

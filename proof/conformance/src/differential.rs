@@ -16,7 +16,7 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 use tokio::runtime::Handle;
 
-use crate::answer::Answer;
+use crate::answer::Reply;
 use crate::generate::sequences;
 use crate::server::{Server, ServerError};
 use crate::step::Step;
@@ -29,11 +29,11 @@ pub trait Pair {
     ///
     /// # Errors
     /// When a server cannot be asked.
-    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Answer>, Vec<Answer>), ServerError>;
+    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError>;
 
     /// True if these two may give these different answers to that call, `is_guarded` or not:
     /// whether they ask callers who they are.
-    fn may_differ(&self, call: &Call, left: &Answer, right: &Answer, is_guarded: bool) -> bool;
+    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, is_guarded: bool) -> bool;
 }
 
 /// Two servers at endpoints, asked at the same time.
@@ -55,11 +55,11 @@ impl Servers {
 }
 
 impl Pair for Servers {
-    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Answer>, Vec<Answer>), ServerError> {
+    fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
         self.runtime.block_on(async { tokio::try_join!(self.left.answers(calls), self.right.answers(calls)) })
     }
 
-    fn may_differ(&self, call: &Call, left: &Answer, right: &Answer, is_guarded: bool) -> bool {
+    fn may_differ(&self, call: &Call, left: &Reply, right: &Reply, is_guarded: bool) -> bool {
         let (left, right) = ((self.left.version(), left), (self.right.version(), right));
         let (old, new) = if left.0 <= right.0 { (left, right) } else { (right, left) };
         let parting = Parting { call, old: old.1, new: new.1, is_guarded };
@@ -88,9 +88,9 @@ pub struct Difference {
     /// The calls.
     pub calls: Vec<Call>,
     /// The answers of the left server to them.
-    pub left: Vec<Answer>,
+    pub left: Vec<Reply>,
     /// The answers of the right server to them.
-    pub right: Vec<Answer>,
+    pub right: Vec<Reply>,
     /// The first call that was answered differently.
     pub at: usize,
     /// Whether the servers differed again when the sequence was repeated.
@@ -184,18 +184,18 @@ impl Findings {
 fn first_difference(
     pair: &impl Pair,
     calls: &[Call],
-    left: &[Answer],
-    right: &[Answer],
+    left: &[Reply],
+    right: &[Reply],
 ) -> Option<(usize, bool)> {
     let mut is_guarded = false;
     for (at, ((call, left), right)) in calls.iter().zip(left).zip(right).enumerate() {
         if left != right {
             let is_allowed = pair.may_differ(call, left, right, is_guarded);
-            let is_refused = |answer| matches!(answer, &Answer::Refused { .. });
+            let is_refused = |answer| matches!(answer, &Reply::Refused { .. });
             if !is_allowed || !(call.step.only_reads() || is_refused(left) && is_refused(right)) {
                 return Some((at, is_allowed));
             }
-        } else if matches!(left, Answer::Done(_)) {
+        } else if matches!(left, Reply::Done(_)) {
             is_guarded |= call.step == Step::Users(Users::Enable);
             is_guarded &= call.step != Step::Users(Users::Disable);
         }
@@ -326,7 +326,7 @@ mod tests {
         excused: bool,
     }
 
-    fn fake_answers(calls: &[Call], forgetful: bool) -> Vec<Answer> {
+    fn fake_answers(calls: &[Call], forgetful: bool) -> Vec<Reply> {
         let mut keys: BTreeMap<Bytes, i64> = BTreeMap::new();
         let mut revision = 0;
         calls
@@ -342,22 +342,22 @@ mod tests {
                         mod_revision,
                         ..Default::default()
                     });
-                    Answer::Put(pb::PutResponse { header: Some(header), prev_kv })
+                    Reply::Put(pb::PutResponse { header: Some(header), prev_kv })
                 } else {
-                    Answer::Refused { code: tonic::Code::Unimplemented, message: "only writes".into() }
+                    Reply::Refused { code: tonic::Code::Unimplemented, message: "only writes".into() }
                 }
             })
             .collect()
     }
 
     impl Pair for Fakes {
-        fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Answer>, Vec<Answer>), ServerError> {
+        fn answers(&mut self, calls: &[Call]) -> Result<(Vec<Reply>, Vec<Reply>), ServerError> {
             let is_forgetful = self.forgetful > 0;
             self.forgetful = self.forgetful.saturating_sub(1);
             Ok((fake_answers(calls, false), fake_answers(calls, is_forgetful)))
         }
 
-        fn may_differ(&self, _: &Call, _: &Answer, _: &Answer, _: bool) -> bool {
+        fn may_differ(&self, _: &Call, _: &Reply, _: &Reply, _: bool) -> bool {
             self.excused
         }
     }

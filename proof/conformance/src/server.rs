@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
 use self::users::Logins;
-use crate::answer::Answer;
+use crate::answer::Reply;
 use crate::step::{Keys, Step};
 use crate::users::{Call, Who};
 
@@ -144,7 +144,7 @@ impl Server {
     ///
     /// # Errors
     /// When the server cannot be swept.
-    pub async fn answers(&mut self, calls: &[Call]) -> Result<Vec<Answer>, ServerError> {
+    pub async fn answers(&mut self, calls: &[Call]) -> Result<Vec<Reply>, ServerError> {
         let base = self
             .sweep()
             .await
@@ -156,39 +156,39 @@ impl Server {
         Ok(answers)
     }
 
-    async fn answer(&mut self, Call { by, step }: &Call, base: i64) -> Answer {
+    async fn answer(&mut self, Call { by, step }: &Call, base: i64) -> Reply {
         let by = *by;
         match step {
             Step::Range(range) => {
-                wrap(self.kv.range(self.logins.sent(by, range.request(base))).await, Answer::Range)
+                wrap(self.kv.range(self.logins.sent(by, range.request(base))).await, Reply::Range)
             }
-            Step::Put(put) => wrap(self.kv.put(self.logins.sent(by, put.request())).await, Answer::Put),
+            Step::Put(put) => wrap(self.kv.put(self.logins.sent(by, put.request())).await, Reply::Put),
             Step::Delete(delete) => {
-                wrap(self.kv.delete_range(self.logins.sent(by, delete.request())).await, Answer::Delete)
+                wrap(self.kv.delete_range(self.logins.sent(by, delete.request())).await, Reply::Delete)
             }
-            Step::Txn(txn) => wrap(self.kv.txn(self.logins.sent(by, txn.request(base))).await, Answer::Txn),
+            Step::Txn(txn) => wrap(self.kv.txn(self.logins.sent(by, txn.request(base))).await, Reply::Txn),
             Step::Compact { revision, physical } => {
                 let request = pb::CompactionRequest { revision: revision.on(base), physical: *physical };
-                wrap(self.kv.compact(self.logins.sent(by, request)).await, Answer::Compact)
+                wrap(self.kv.compact(self.logins.sent(by, request)).await, Reply::Compact)
             }
             Step::Grant { id, ttl } => {
                 let request = pb::LeaseGrantRequest { id: *id, ttl: *ttl };
-                wrap(self.lease.lease_grant(self.logins.sent(by, request)).await, Answer::Grant)
+                wrap(self.lease.lease_grant(self.logins.sent(by, request)).await, Reply::Grant)
             }
             Step::Revoke { id } => {
                 let request = self.logins.sent(by, pb::LeaseRevokeRequest { id: *id });
-                wrap(self.lease.lease_revoke(request).await, Answer::Revoke)
+                wrap(self.lease.lease_revoke(request).await, Reply::Revoke)
             }
             Step::KeepAlive { id } => {
                 self.keep_alive(by, *id).await.unwrap_or_else(|status| refused(&status))
             }
             Step::TimeToLive { id, keys } => {
                 let request = self.logins.sent(by, pb::LeaseTimeToLiveRequest { id: *id, keys: *keys });
-                wrap(self.lease.lease_time_to_live(request).await, Answer::TimeToLive)
+                wrap(self.lease.lease_time_to_live(request).await, Reply::TimeToLive)
             }
             Step::Leases => {
                 let request = self.logins.sent(by, pb::LeaseLeasesRequest {});
-                wrap(self.lease.lease_leases(request).await, Answer::Leases)
+                wrap(self.lease.lease_leases(request).await, Reply::Leases)
             }
             Step::Watch(keys) => self.watch(by, keys).await.unwrap_or_else(|status| refused(&status)),
             Step::Users(users) => self.answer_users(by, *users).await,
@@ -196,15 +196,15 @@ impl Server {
         }
     }
 
-    async fn keep_alive(&mut self, by: Who, id: i64) -> Result<Answer, Status> {
+    async fn keep_alive(&mut self, by: Who, id: i64) -> Result<Reply, Status> {
         let requests = self.logins.sent(by, tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
         let mut answers = self.lease.lease_keep_alive(requests).await?.into_inner();
         let answer = answers.message().await?;
         finish(answers).await;
-        Ok(Answer::KeepAlive(answer.ok_or_else(ended)?))
+        Ok(Reply::KeepAlive(answer.ok_or_else(ended)?))
     }
 
-    async fn watch(&mut self, by: Who, keys: &Keys) -> Result<Answer, Status> {
+    async fn watch(&mut self, by: Who, keys: &Keys) -> Result<Reply, Status> {
         let create = pb::WatchCreateRequest {
             key: keys.key.clone(),
             range_end: keys.end.clone(),
@@ -218,7 +218,7 @@ impl Server {
         let mut watch = WatchClient::new(channel);
         let mut answers = watch.watch(self.logins.sent(by, requests)).await?.into_inner();
         let answer = answers.message().await?.ok_or_else(ended)?;
-        Ok(Answer::Watch { id: answer.watch_id, cancelled: answer.canceled.then_some(answer.cancel_reason) })
+        Ok(Reply::Watch { id: answer.watch_id, cancelled: answer.canceled.then_some(answer.cancel_reason) })
     }
 }
 
@@ -235,13 +235,13 @@ fn ended() -> Status {
     Status::unknown("the stream ended without an answer")
 }
 
-fn wrap<T>(result: Result<Response<T>, Status>, answer: impl FnOnce(T) -> Answer) -> Answer {
+fn wrap<T>(result: Result<Response<T>, Status>, answer: impl FnOnce(T) -> Reply) -> Reply {
     match result {
         Ok(response) => answer(response.into_inner()),
         Err(status) => refused(&status),
     }
 }
 
-fn refused(status: &Status) -> Answer {
-    Answer::Refused { code: status.code(), message: status.message().to_owned() }
+fn refused(status: &Status) -> Reply {
+    Reply::Refused { code: status.code(), message: status.message().to_owned() }
 }

@@ -3,7 +3,7 @@
 //! The newest version is followed. A difference that stands here is no failure as long
 //! as one of the two servers claims to be older than the change and the other does not.
 
-use crate::answer::{Answer, INVALID_TOKEN};
+use crate::answer::{INVALID_TOKEN, Reply};
 use crate::generate::ROOT;
 use crate::step::{Keys, Op, Put, Range, Step};
 use crate::users::{Call, Roles, Users, Who};
@@ -16,9 +16,9 @@ pub struct Parting<'a> {
     /// The call.
     pub call: &'a Call,
     /// The answer of the server that claims to be older.
-    pub old: &'a Answer,
+    pub old: &'a Reply,
     /// The answer of the other.
-    pub new: &'a Answer,
+    pub new: &'a Reply,
     /// True if both asked callers who they are.
     pub is_guarded: bool,
 }
@@ -97,7 +97,7 @@ pub const CHANGES: [Change; 8] = [
         reason: "a refused watch has no number and says for which reason it is refused; 3.5 before 3.5.6 gives it \
                  the number that was asked for, and the same reason always",
         concerns: |at| {
-            let is_refused = |answer: &Answer| matches!(answer, Answer::Watch { cancelled: Some(_), .. });
+            let is_refused = |answer: &Reply| matches!(answer, Reply::Watch { cancelled: Some(_), .. });
             is_refused(at.old) && is_refused(at.new)
         },
     },
@@ -107,7 +107,7 @@ pub const CHANGES: [Change; 8] = [
         concerns: |at| {
             matches!(at.call.step, Step::Users(Users::Status))
                 && at.old.is_refused_caller()
-                && matches!(at.new, Answer::AuthStatus(_))
+                && matches!(at.new, Reply::AuthStatus(_))
         },
     },
     Change {
@@ -150,8 +150,8 @@ mod tests {
     const KVORUM: (u32, u32) = (3, 7);
     const ETCD: (u32, u32) = (3, 5);
 
-    fn refused(words: &str) -> Answer {
-        Answer::Refused { code: tonic::Code::PermissionDenied, message: words.to_owned() }
+    fn refused(words: &str) -> Reply {
+        Reply::Refused { code: tonic::Code::PermissionDenied, message: words.to_owned() }
     }
 
     fn put() -> Op {
@@ -241,12 +241,12 @@ mod tests {
     #[test]
     fn a_refusal_that_only_newer_versions_know_is_excused_where_it_is_due() {
         let put = Step::Txn(txn(&[put()]));
-        let excused = |by, step: &Step, old: &Answer, new: &Answer, is_guarded| {
+        let excused = |by, step: &Step, old: &Reply, new: &Reply, is_guarded| {
             let call = Call { by, step: step.clone() };
             change_between(&Parting { call: &call, old, new, is_guarded }, ETCD, KVORUM).is_some()
         };
         let (ann, root) = (Who::User("ann"), Who::User(ROOT));
-        let (done, denied, invalid) = (Answer::Done(None), refused(DENIED), refused(INVALID_TOKEN));
+        let (done, denied, invalid) = (Reply::Done(None), refused(DENIED), refused(INVALID_TOKEN));
         for step in [Step::Leases, put.clone()] {
             assert!(excused(ann, &step, &done, &denied, true), "{step:?}");
             assert!(!excused(ann, &step, &denied, &done, true), "{step:?}: nobody may be let in by it");
@@ -256,20 +256,20 @@ mod tests {
         }
         let watch = Step::Watch(Keys { key: "a".into(), end: "".into() });
         let open = Step::Watch(Keys { key: "a".into(), end: "\0".into() });
-        let cancelled = |id, reason: &str| Answer::Watch { id, cancelled: Some(reason.to_owned()) };
+        let cancelled = |id, reason: &str| Reply::Watch { id, cancelled: Some(reason.to_owned()) };
         assert!(excused(ann, &watch, &cancelled(0, "denied"), &cancelled(-1, "no user"), true));
         assert!(!excused(
             ann,
             &watch,
             &cancelled(0, "denied"),
-            &Answer::Watch { id: 0, cancelled: None },
+            &Reply::Watch { id: 0, cancelled: None },
             true
         ));
-        assert!(excused(ann, &open, &Answer::Watch { id: 0, cancelled: None }, &cancelled(-1, DENIED), true));
+        assert!(excused(ann, &open, &Reply::Watch { id: 0, cancelled: None }, &cancelled(-1, DENIED), true));
         assert!(!excused(
             root,
             &open,
-            &Answer::Watch { id: 0, cancelled: None },
+            &Reply::Watch { id: 0, cancelled: None },
             &cancelled(-1, DENIED),
             true
         ));

@@ -12,7 +12,7 @@ const LAST: u64 = 12;
 
 /// A kind of file in a data folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum FileKind {
     /// A table of the Raft log.
     LogTable,
     /// A write-ahead log of the Raft log, but for its end: what comes after the damage proves it.
@@ -33,7 +33,7 @@ pub enum Place {
     Note,
 }
 
-impl Place {
+impl FileKind {
     /// All of them.
     pub const ALL: [Self; 9] = [
         Self::LogTable,
@@ -88,14 +88,14 @@ const GUIDES: &[Name] = &[Name("CURRENT", ""), Name("MANIFEST-", "")];
 
 /// Turns some bits of one file in a data folder, and says which: of that kind, or of
 /// another one if there is none of it. `None` if there is nothing to damage.
-pub fn flip(data: &Path, place: Place, seed: u64, bits: usize) -> Result<Option<String>> {
-    let places = [place, Place::StateTable, Place::LogTable, Place::LogAhead];
+pub fn flip(data: &Path, place: FileKind, seed: u64, bits: usize) -> Result<Option<String>> {
+    let places = [place, FileKind::StateTable, FileKind::LogTable, FileKind::LogAhead];
     let found =
         places.into_iter().map(|place| Ok((place, files_of(data, place)?))).collect::<Result<Vec<_>>>()?;
     let Some((place, files)) = found.iter().find(|(_, files)| !files.is_empty()) else { return Ok(None) };
     let mut dice = Dice::new(seed);
     // The newest one has the end.
-    let newest = files.last().filter(|_| *place == Place::LogEnd);
+    let newest = files.last().filter(|_| *place == FileKind::LogEnd);
     let path = newest.unwrap_or_else(|| draw(files, &mut dice));
     let what = || format!("damaging {}", path.display());
     let file = File::options().read(true).write(true).open(path).with_context(what)?;
@@ -135,7 +135,7 @@ fn draw<'f>(files: &'f [PathBuf], dice: &mut Dice) -> &'f PathBuf {
 }
 
 /// The files of a kind that hold something, sorted.
-fn files_of(data: &Path, place: Place) -> Result<Vec<PathBuf>> {
+fn files_of(data: &Path, place: FileKind) -> Result<Vec<PathBuf>> {
     let (folders, names) = place.search(data)?;
     let mut files = Vec::new();
     for folder in folders {
@@ -169,16 +169,16 @@ mod tests {
     use super::*;
 
     /// The files of a data folder, with the place that is struck in each.
-    const FILES: [(&str, Option<Place>); 9] = [
-        ("log/000001.sst", Some(Place::LogTable)),
-        ("log/000002.log", Some(Place::LogAhead)),
-        ("log/MANIFEST-000003", Some(Place::LogGuide)),
+    const FILES: [(&str, Option<FileKind>); 9] = [
+        ("log/000001.sst", Some(FileKind::LogTable)),
+        ("log/000002.log", Some(FileKind::LogAhead)),
+        ("log/MANIFEST-000003", Some(FileKind::LogGuide)),
         ("log/LOG", None),
-        ("state/gen-000001/000003.sst", Some(Place::StateTable)),
-        ("state/gen-000001/000004.blob", Some(Place::StateBlob)),
-        ("state/CURRENT", Some(Place::StateGuide)),
-        ("snapshots/1/MANIFEST-000005", Some(Place::Snapshot)),
-        ("moments", Some(Place::Note)),
+        ("state/gen-000001/000003.sst", Some(FileKind::StateTable)),
+        ("state/gen-000001/000004.blob", Some(FileKind::StateBlob)),
+        ("state/CURRENT", Some(FileKind::StateGuide)),
+        ("snapshots/1/MANIFEST-000005", Some(FileKind::Snapshot)),
+        ("moments", Some(FileKind::Note)),
     ];
     const LENGTH: usize = 5_000;
 
@@ -195,31 +195,31 @@ mod tests {
         for path in ["log", "state/gen-000001", "snapshots/1"] {
             fs::create_dir_all(data.join(path)).unwrap();
         }
-        for place in Place::ALL {
+        for place in FileKind::ALL {
             for (file, _) in FILES {
                 fs::write(data.join(file), vec![0; LENGTH]).unwrap();
             }
             let damage = flip(data, place, 3, 4).unwrap().unwrap();
             // The end of the log is in the same file as what comes before it.
-            let kind = if place == Place::LogEnd { Place::LogAhead } else { place };
+            let kind = if place == FileKind::LogEnd { FileKind::LogAhead } else { place };
             for (file, struck) in FILES {
                 let turned = turned(&data.join(file));
                 assert_eq!(turned.len(), if struck == Some(kind) { 4 } else { 0 }, "{place:?} {file}");
                 assert_eq!(damage.contains(file), struck == Some(kind), "{damage}");
                 let is_at_end = turned.iter().all(|at| *at >= LENGTH - LAST as usize);
-                assert!(place != Place::LogEnd || is_at_end, "{turned:?}");
+                assert!(place != FileKind::LogEnd || is_at_end, "{turned:?}");
                 assert!(
-                    place != Place::LogAhead || turned.iter().all(|at| *at < LENGTH / 4 * 3),
+                    place != FileKind::LogAhead || turned.iter().all(|at| *at < LENGTH / 4 * 3),
                     "{turned:?}"
                 );
             }
         }
         fs::write(data.join("log/000001.sst"), b"").unwrap();
-        let damage = flip(data, Place::LogTable, 3, 4).unwrap().unwrap();
+        let damage = flip(data, FileKind::LogTable, 3, 4).unwrap().unwrap();
         assert!(damage.contains("000003.sst"), "an empty file has no bits, another kind is taken: {damage}");
         for (file, _) in FILES {
             fs::write(data.join(file), b"").unwrap();
         }
-        assert_eq!(flip(data, Place::LogTable, 3, 4).unwrap(), None);
+        assert_eq!(flip(data, FileKind::LogTable, 3, 4).unwrap(), None);
     }
 }

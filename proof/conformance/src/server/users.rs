@@ -8,7 +8,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 
 use super::{Server, refused, wrap};
-use crate::answer::Answer;
+use crate::answer::Reply;
 use crate::generate::{ROOT, ROOT_PASSWORDS};
 use crate::users::{Name, Roles, Users, Who};
 
@@ -75,23 +75,23 @@ impl Server {
         Err(refusal)
     }
 
-    pub(super) async fn answer_users(&mut self, by: Who, users: Users) -> Answer {
+    pub(super) async fn answer_users(&mut self, by: Who, users: Users) -> Reply {
         self.has_users |= !users.only_reads();
         let (auth, logins) = (&mut self.auth, &self.logins);
         match users {
             Users::Enable => wrap(auth.auth_enable(logins.sent(by, pb::AuthEnableRequest {})).await, |a| {
-                Answer::Done(a.header)
+                Reply::Done(a.header)
             }),
             Users::Disable => {
                 wrap(auth.auth_disable(logins.sent(by, pb::AuthDisableRequest {})).await, |a| {
-                    Answer::Done(a.header)
+                    Reply::Done(a.header)
                 })
             }
             Users::Status => {
                 let answer = auth.auth_status(logins.sent(by, pb::AuthStatusRequest {})).await;
                 let since = self.users_since;
                 wrap(answer, |answer| {
-                    Answer::AuthStatus(pb::AuthStatusResponse {
+                    Reply::AuthStatus(pb::AuthStatusResponse {
                         auth_revision: answer.auth_revision.wrapping_sub(since),
                         ..answer
                     })
@@ -105,11 +105,11 @@ impl Server {
                     options: Some(UserAddOptions { no_password: password.is_none() }),
                     ..Default::default()
                 };
-                wrap(auth.user_add(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.user_add(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Users::Delete { user } => {
                 let request = pb::AuthUserDeleteRequest { name: user.into() };
-                wrap(auth.user_delete(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.user_delete(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Users::SetPassword { user, password } => {
                 let request = pb::AuthUserChangePasswordRequest {
@@ -117,60 +117,60 @@ impl Server {
                     password: password.into(),
                     ..Default::default()
                 };
-                wrap(auth.user_change_password(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.user_change_password(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Users::Get { user } => {
                 let request = pb::AuthUserGetRequest { name: user.into() };
-                wrap(auth.user_get(logins.sent(by, request)).await, |a| Answer::Names(a.header, a.roles))
+                wrap(auth.user_get(logins.sent(by, request)).await, |a| Reply::Names(a.header, a.roles))
             }
             Users::List => {
                 let answer = auth.user_list(logins.sent(by, pb::AuthUserListRequest {})).await;
-                wrap(answer, |a| Answer::Names(a.header, a.users))
+                wrap(answer, |a| Reply::Names(a.header, a.users))
             }
             Users::GrantRole { user, role } => {
                 let request = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-                wrap(auth.user_grant_role(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.user_grant_role(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Users::RevokeRole { user, role } => {
                 let request = pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-                wrap(auth.user_revoke_role(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.user_revoke_role(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
         }
     }
 
     /// Keeps the token, which is no part of the answer: it is another on each server.
-    async fn log_in(&mut self, by: Who, user: Name, password: &str) -> Answer {
+    async fn log_in(&mut self, by: Who, user: Name, password: &str) -> Reply {
         let request = pb::AuthenticateRequest { name: user.into(), password: password.into() };
         let answer = self.auth.authenticate(self.logins.sent(by, request)).await;
         let given = answer.and_then(|answer| Ok((token(&answer.get_ref().token)?, answer)));
         match given {
             Ok((token, answer)) => {
                 self.logins.0.entry(user).or_default().push(token);
-                Answer::Done(answer.into_inner().header)
+                Reply::Done(answer.into_inner().header)
             }
             Err(status) => refused(&status),
         }
     }
 
-    pub(super) async fn answer_roles(&mut self, by: Who, roles: &Roles) -> Answer {
+    pub(super) async fn answer_roles(&mut self, by: Who, roles: &Roles) -> Reply {
         self.has_users |= !roles.only_reads();
         let (auth, logins) = (&mut self.auth, &self.logins);
         match roles {
             Roles::Add { role } => {
                 let request = pb::AuthRoleAddRequest { name: (*role).into() };
-                wrap(auth.role_add(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.role_add(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Roles::Delete { role } => {
                 let request = pb::AuthRoleDeleteRequest { role: (*role).into() };
-                wrap(auth.role_delete(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.role_delete(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Roles::Get { role } => {
                 let request = pb::AuthRoleGetRequest { role: (*role).into() };
-                wrap(auth.role_get(logins.sent(by, request)).await, Answer::Rights)
+                wrap(auth.role_get(logins.sent(by, request)).await, Reply::Rights)
             }
             Roles::List => {
                 let answer = auth.role_list(logins.sent(by, pb::AuthRoleListRequest {})).await;
-                wrap(answer, |a| Answer::Names(a.header, a.roles))
+                wrap(answer, |a| Reply::Names(a.header, a.roles))
             }
             Roles::Grant { role, right, keys } => {
                 let perm = Permission {
@@ -179,7 +179,7 @@ impl Server {
                     range_end: keys.end.clone(),
                 };
                 let request = pb::AuthRoleGrantPermissionRequest { name: (*role).into(), perm: Some(perm) };
-                wrap(auth.role_grant_permission(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.role_grant_permission(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
             Roles::Revoke { role, keys } => {
                 let request = pb::AuthRoleRevokePermissionRequest {
@@ -187,7 +187,7 @@ impl Server {
                     key: keys.key.clone(),
                     range_end: keys.end.clone(),
                 };
-                wrap(auth.role_revoke_permission(logins.sent(by, request)).await, |a| Answer::Done(a.header))
+                wrap(auth.role_revoke_permission(logins.sent(by, request)).await, |a| Reply::Done(a.header))
             }
         }
     }

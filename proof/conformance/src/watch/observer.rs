@@ -347,8 +347,8 @@ async fn open(
     Ok(Stream { told, asked })
 }
 
-/// The place of a watcher in history.
-struct Place {
+/// The position of a watcher in history.
+struct Cursor {
     /// The first revision that it has not been told.
     next: Option<i64>,
     /// How many messages of the history stay if the connection is lost now.
@@ -360,7 +360,7 @@ struct Place {
 /// The last revision that is to be told, and until when.
 type Goal = (i64, Instant);
 
-impl Place {
+impl Cursor {
     /// True if the goal has been told, or its time is over.
     fn is_done(&self, goal: Option<Goal>) -> bool {
         goal.is_some_and(|(last, end)| self.next.is_some_and(|next| next > last) || Instant::now() > end)
@@ -382,32 +382,32 @@ async fn follow(
     number: usize,
     mut goal: watch::Receiver<Option<Goal>>,
 ) -> Watcher {
-    let mut place = Place { next: watcher.from, kept: 0, asks: Instant::now() + PROGRESS };
+    let mut cursor = Cursor { next: watcher.from, kept: 0, asks: Instant::now() + PROGRESS };
     let mut at = number;
     loop {
         let request = pb::WatchCreateRequest {
             key: watcher.keys.key.clone(),
             range_end: watcher.keys.end.clone(),
-            start_revision: place.next.unwrap_or(0),
+            start_revision: cursor.next.unwrap_or(0),
             progress_notify: progress,
             prev_kv: watcher.with_previous,
             fragment: number % 4 == 3,
             ..Default::default()
         };
-        if (place.next.is_some() || is_current(nodes.kv(at)).await)
+        if (cursor.next.is_some() || is_current(nodes.kv(at)).await)
             && let Ok(mut stream) = open(nodes.channel(at), request, number.is_multiple_of(2)).await
         {
-            while listen(&mut stream, &mut watcher, &mut place, progress, &mut goal).await {}
+            while listen(&mut stream, &mut watcher, &mut cursor, progress, &mut goal).await {}
         }
-        if place.is_done(*goal.borrow()) {
+        if cursor.is_done(*goal.borrow()) {
             return watcher;
         }
-        watcher.messages.truncate(place.kept);
-        if let Some(from) = place.next
+        watcher.messages.truncate(cursor.kept);
+        if let Some(from) = cursor.next
             && !watcher.messages.is_empty()
         {
             watcher.messages.push(Message::Resumed { from });
-            place.kept = watcher.messages.len();
+            cursor.kept = watcher.messages.len();
         }
         at += 1;
         sleep(PAUSE).await;
@@ -418,23 +418,23 @@ async fn follow(
 async fn listen(
     stream: &mut Stream,
     watcher: &mut Watcher,
-    place: &mut Place,
+    cursor: &mut Cursor,
     progress: bool,
     goal: &mut watch::Receiver<Option<Goal>>,
 ) -> bool {
     let reached = *goal.borrow_and_update();
-    if place.is_done(reached) {
+    if cursor.is_done(reached) {
         return false;
     }
     tokio::select! {
         told = stream.told.message() => match told {
-            Ok(Some(message)) => note(&message, watcher, place),
+            Ok(Some(message)) => note(&message, watcher, cursor),
             Ok(None) | Err(_) => false,
         },
         changed = goal.changed() => changed.is_ok(),
-        () = sleep_until(reached.map_or(place.asks, |(_, end)| end)), if reached.is_some() => true,
-        () = sleep_until(place.asks), if progress => {
-            place.asks = Instant::now() + PROGRESS;
+        () = sleep_until(reached.map_or(cursor.asks, |(_, end)| end)), if reached.is_some() => true,
+        () = sleep_until(cursor.asks), if progress => {
+            cursor.asks = Instant::now() + PROGRESS;
             let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
             // A full queue is a stream that does not go on, which will be noticed.
             let _ = stream.asked.try_send(pb::WatchRequest { request_union: Some(request) });
@@ -444,22 +444,22 @@ async fn listen(
 }
 
 /// Writes a message into the history; false when the server ended the watch.
-fn note(message: &pb::WatchResponse, watcher: &mut Watcher, place: &mut Place) -> bool {
+fn note(message: &pb::WatchResponse, watcher: &mut Watcher, cursor: &mut Cursor) -> bool {
     if message.canceled {
         return false;
     }
     let revision = message.header.as_ref().map_or(0, |header| header.revision);
     let events: Vec<_> = message.events.iter().map(Event::from_proto).collect();
     let (told, next) = match events.last().map(|event| event.revision) {
-        _ if message.created => (Message::Created { revision }, place.next.unwrap_or(revision + 1)),
+        _ if message.created => (Message::Created { revision }, cursor.next.unwrap_or(revision + 1)),
         None => (Message::Progress { revision }, revision + 1),
         Some(last) => (Message::Events { events, fragment: message.fragment }, last + 1),
     };
     let is_whole = !matches!(told, Message::Events { fragment: true, .. });
     watcher.messages.push(told);
     if is_whole {
-        place.next = place.next.max(Some(next));
-        place.kept = watcher.messages.len();
+        cursor.next = cursor.next.max(Some(next));
+        cursor.kept = watcher.messages.len();
     }
     true
 }

@@ -13,7 +13,7 @@ pub(super) const CHECK: &str = "revision";
 
 /// A transaction that was answered.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answer<'h> {
+pub(super) struct Answered<'h> {
     /// The revision that was told.
     pub(super) revision: i64,
     /// True if the compares were said to hold.
@@ -47,7 +47,7 @@ impl<'h> Effect<'h> {
     }
 }
 
-impl<'h> Answer<'h> {
+impl<'h> Answered<'h> {
     /// The answer, if the operation is a transaction that was answered.
     pub(super) fn of(operation: &'h Operation) -> Option<Self> {
         let Call::Txn { compares, then, otherwise, local } = &operation.call else { return None };

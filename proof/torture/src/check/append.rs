@@ -11,7 +11,7 @@
 use std::collections::HashSet;
 
 use super::Verdict;
-use super::answer::Answer;
+use super::answer::Answered;
 use super::elements::{Fate, Lists, Touch};
 use super::graph::{Edge, Graph, Shape, Why};
 use crate::history::{Call, Compare, History, Nanos, Operation, Outcome, keys};
@@ -64,7 +64,7 @@ pub(super) fn check(history: &History, verdict: &mut Verdict) {
 /// True if a transaction has to do with lists and was answered, or its outcome is unknown.
 fn touches(operation: &Operation) -> bool {
     let Call::Txn { compares, .. } = &operation.call else { return false };
-    let Some(answer) = Answer::of(operation) else {
+    let Some(answer) = Answered::of(operation) else {
         return matches!(operation.outcome, Outcome::Unknown { .. });
     };
     compares.iter().map(Compare::key).any(|key| key.starts_with(keys::LIST))

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::answer::Answer;
+use super::answer::Answered;
 use super::truth::Truth;
 use crate::history::{History, Record, Step, keys};
 
@@ -19,7 +19,7 @@ pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict)
     let steps = history.operations.iter().flat_map(|operation| operation.call.steps());
     let accounts: BTreeSet<_> = steps.map(Step::key).filter(|key| key.starts_with(keys::BANK)).collect();
     verdict.count("bank.accounts", accounts.len() as u64);
-    for (index, answer) in Answer::all(history) {
+    for (index, answer) in Answered::all(history) {
         // Accounts that it read before it changed them itself.
         let mut seen: BTreeMap<&str, Option<&Record>> = BTreeMap::new();
         for (key, record) in answer.gets().filter(|(key, _)| key.starts_with(keys::BANK)) {
@@ -38,8 +38,8 @@ pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict)
             }
         }
     }
-    let is_open =
-        Answer::all(history).any(|(_, answer)| answer.effects().any(|(key, _)| key.starts_with(keys::BANK)));
+    let is_open = Answered::all(history)
+        .any(|(_, answer)| answer.effects().any(|(key, _)| key.starts_with(keys::BANK)));
     for state in &history.final_states {
         let balances = accounts.iter().map(|key| (*key, state.records.get(*key)));
         judge(total, balances, &[], &format!("node {} in the end", state.node), verdict);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Verdict;
-use super::answer::Answer;
+use super::answer::Answered;
 use super::append::CHECK;
 use super::graph::{Graph, Why};
 use crate::history::{Call, Compare, History, Operation, Outcome, Step, StepResult, keys};
@@ -61,7 +61,7 @@ impl<'h> Lists<'h> {
     /// Gathers all elements and the longest sight of each list.
     pub(super) fn gather(history: &'h History, verdict: &mut Verdict) -> Self {
         let mut lists = Self::default();
-        for (index, answer) in Answer::all(history) {
+        for (index, answer) in Answered::all(history) {
             for (key, value, revision) in sights(&answer) {
                 let list = lists.by_key.entry(key).or_default();
                 list.values.insert(revision, value);
@@ -79,7 +79,7 @@ impl<'h> Lists<'h> {
                 list.places.entry(element).or_insert(place);
             }
         }
-        for (index, answer) in Answer::all(history) {
+        for (index, answer) in Answered::all(history) {
             for (key, value, _) in sights(&answer) {
                 lists.compare_with_longest(key, Sight { value, operation: index }, verdict);
             }
@@ -239,9 +239,9 @@ impl<'h> Lists<'h> {
         let Call::Txn { compares, then, .. } = &operation.call else { return Vec::new() };
         let mut touches = Vec::new();
         let mut add = |list: &'h str, value: &str| touches.extend(self.seen(list, value));
-        let answer = Answer::of(operation);
+        let answer = Answered::of(operation);
         let mut own: HashSet<&str> = HashSet::new();
-        for (step, result) in answer.iter().flat_map(Answer::pairs) {
+        for (step, result) in answer.iter().flat_map(Answered::pairs) {
             match (step, result) {
                 (Step::Put { key, .. } | Step::Delete { key }, _) => drop(own.insert(key)),
                 // Reads of its own writes say nothing of others.
@@ -290,7 +290,7 @@ impl<'h> Lists<'h> {
 }
 
 /// The lists in an answer, as it read them and as it made them, each with its revision.
-fn sights<'h>(answer: &Answer<'h>) -> impl Iterator<Item = (&'h str, &'h str, i64)> {
+fn sights<'h>(answer: &Answered<'h>) -> impl Iterator<Item = (&'h str, &'h str, i64)> {
     answer.values().filter(|(key, ..)| key.starts_with(keys::LIST))
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::Verdict;
-use super::answer::{Answer, Effect, effect};
+use super::answer::{Answered, Effect, effect};
 use crate::history::{Call, History, Nanos, NodeState, Operation, Outcome, keys};
 
 const CHECK: &str = "finals";
@@ -77,7 +77,7 @@ fn registers(history: &History, state: &NodeState, verdict: &mut Verdict) {
                 writes.unknown.push(change.value());
             }
         }
-        let Some(answer) = Answer::of(operation) else { continue };
+        let Some(answer) = Answered::of(operation) else { continue };
         for (key, change) in answer.effects().filter(|(key, _)| key.starts_with(keys::REGISTER)) {
             let writes = by_key.entry(key).or_default();
             if writes.last.is_none_or(|(revision, ..)| revision < answer.revision) {

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::answer::Answer;
+use super::answer::Answered;
 use super::shrink;
-use super::wgl::{ABSENT, Found, Item, MAX_STATES, NEVER, State, search};
+use super::wgl::{ABSENT, Item, Linearization, MAX_STATES, NEVER, State, search};
 use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult, keys};
 
 const CHECK: &str = "wgl";
@@ -37,12 +37,12 @@ pub(super) fn check(history: &History, verdict: &mut Verdict) {
         verdict.count("wgl.operations", register.items.len() as u64);
         let states = if hard < MAX_HARD { MAX_STATES } else { MAX_STATES / 100 };
         match search(&register.items, states) {
-            Found::Order => {}
-            Found::TooMany => {
+            Linearization::Order => {}
+            Linearization::TooMany => {
                 hard += 1;
                 verdict.count("wgl.skipped_hard_keys", 1);
             }
-            Found::Contradiction { stuck, pending } => {
+            Linearization::Contradiction { stuck, pending } => {
                 let items = &register.items;
                 let searches = if verdict.counted("wgl.problems") < MAX_SHRUNK { SEARCHES } else { 0 };
                 let smallest = shrink::shrink(items, stuck, &pending, searches);
@@ -110,7 +110,7 @@ impl<'h> Registers<'h> {
                 register.leased = true;
             }
         }
-        let Some(answer) = Answer::of(operation) else { return };
+        let Some(answer) = Answered::of(operation) else { return };
         for (step, result) in answer.pairs() {
             let Some(register) = self.register(step.key()) else { continue };
             match (step, result) {
@@ -133,7 +133,7 @@ impl<'h> Registers<'h> {
         for key in touched {
             let Some(register) = self.register(key) else { continue };
 
-            if let Some(answer) = Answer::of(operation) {
+            if let Some(answer) = Answered::of(operation) {
                 let item = register.answered(key, &answer, blank.clone());
                 register.items.push(item);
             } else if operation.outcome.is_unknown() {
@@ -172,7 +172,7 @@ impl<'h> Register<'h> {
     }
 
     /// The facts that an answered transaction tells of the key.
-    fn answered(&mut self, key: &str, answer: &Answer<'h>, mut item: Item) -> Item {
+    fn answered(&mut self, key: &str, answer: &Answered<'h>, mut item: Item) -> Item {
         if answer.succeeded {
             item.is = self.guard(key, answer.compares);
         } else if let [compare] = answer.compares

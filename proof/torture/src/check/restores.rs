@@ -5,7 +5,7 @@
 //! later: where later changes had to be taken back, it was gone already.
 
 use super::Verdict;
-use super::answer::Answer;
+use super::answer::Answered;
 use super::truth::Truth;
 use crate::history::{History, Moment, Nanos, Record, RestoredState};
 
@@ -42,7 +42,7 @@ fn moment(history: &History, state: &RestoredState, last: i64, verdict: &mut Ver
         }
         Moment::Time(time) => {
             let later = history.operations.iter().enumerate().find(|(_, operation)| {
-                let answer = Answer::of(operation).filter(Answer::writes);
+                let answer = Answered::of(operation).filter(Answered::writes);
                 operation.begun > time + SLACK && answer.is_some_and(|answer| answer.revision <= revision)
             });
             if let Some((index, write)) = later {

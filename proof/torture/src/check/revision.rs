@@ -8,7 +8,7 @@
 //! before they ended.
 
 use super::Verdict;
-use super::answer::{Answer, CHECK};
+use super::answer::{Answered, CHECK};
 use super::floors::{Ceilings, Floor, floors};
 use super::settle::Owners;
 use super::truth::{Fact, Truth};
@@ -42,7 +42,7 @@ pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict)
 
 /// The revision with which a transaction was answered.
 fn answered(history: &History, index: usize) -> Option<i64> {
-    history.operations.get(index).and_then(Answer::of).map(|answer| answer.revision)
+    history.operations.get(index).and_then(Answered::of).map(|answer| answer.revision)
 }
 
 /// The first revision at which the seed's read can have found that value.
@@ -96,7 +96,7 @@ impl Judge<'_, '_> {
         }
         match (&operation.call, &operation.outcome) {
             (Call::Txn { .. }, Outcome::Done { .. }) => {
-                let Some(answer) = Answer::of(operation) else { return };
+                let Some(answer) = Answered::of(operation) else { return };
                 self.answer(index, &answer, floor, verdict);
             }
             (Call::SeedWrite { key, value: Some(_) }, Outcome::SeedWritten) => {
@@ -135,7 +135,7 @@ impl Judge<'_, '_> {
         }
     }
 
-    fn answer(&self, index: usize, answer: &Answer<'_>, floor: Floor, verdict: &mut Verdict) {
+    fn answer(&self, index: usize, answer: &Answered<'_>, floor: Floor, verdict: &mut Verdict) {
         let (writes, revision) = (answer.writes(), answer.revision);
         let what = match (writes, answer.local) {
             (true, _) => "revision.writes",

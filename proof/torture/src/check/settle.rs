@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 
 use super::Verdict;
-use super::answer::{Answer, CHECK, explains, matches, possible_effects};
+use super::answer::{Answered, CHECK, explains, matches, possible_effects};
 use super::floors::{Ceilings, Floor};
 use super::truth::{Fact, Truth};
 use crate::history::{History, Nanos, Operation, Outcome, keys};
@@ -47,7 +47,7 @@ impl<'a, 'h> Owners<'a, 'h> {
     pub(super) fn claimed(history: &'h History, truth: &'a Truth<'h>, verdict: &mut Verdict) -> Self {
         let mut owners =
             Self { truth, history, by_place: vec![Owner::Nobody; truth.len()], settled: HashMap::new() };
-        for (index, answer) in Answer::all(history).filter(|(_, answer)| answer.writes()) {
+        for (index, answer) in Answered::all(history).filter(|(_, answer)| answer.writes()) {
             owners.claim(index, &answer, verdict);
         }
         for place in owners.unowned() {
@@ -86,7 +86,7 @@ impl<'a, 'h> Owners<'a, 'h> {
         self.history.operations.get(index).expect("only places of operations are kept")
     }
 
-    fn claim(&mut self, index: usize, answer: &Answer<'h>, verdict: &mut Verdict) {
+    fn claim(&mut self, index: usize, answer: &Answered<'h>, verdict: &mut Verdict) {
         let key = answer.effects().next().map(|(key, _)| key);
         let Some(place) = self.truth.place(answer.revision) else {
             verdict.problem((CHECK, "lost-write"), key, &[index], || {
@@ -261,8 +261,9 @@ impl<'a, 'h> Owners<'a, 'h> {
             });
         } else if let Some(index) = suspects.iter().find(fits) {
             let floor = floor_of(floors, *index);
-            let elsewhere =
-                self.settled(*index).or_else(|| Answer::of(self.operation(*index)).map(|told| told.revision));
+            let elsewhere = self
+                .settled(*index)
+                .or_else(|| Answered::of(self.operation(*index)).map(|told| told.revision));
             verdict.problem((CHECK, "unexplained-change"), key, &[*index], || match elsewhere {
                 Some(elsewhere) => format!(
                     "revision {revision} is {what}, which one call asked for, and that one took effect at \

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::wgl::{Found, Item, search};
+use super::wgl::{Item, Linearization, search};
 
 /// States that one search visits.
 const MAX_STATES: usize = 20_000;
@@ -68,7 +68,7 @@ impl Shrinker<'_> {
             }
         });
         let doubted: Vec<Item> = doubted.collect();
-        matches!(search(&doubted, MAX_STATES), Found::Contradiction { .. })
+        matches!(search(&doubted, MAX_STATES), Linearization::Contradiction { .. })
     }
 
     /// Doubts halves, then quarters and so on, as long as a contradiction is left.

@@ -53,7 +53,7 @@ impl Item {
 
 /// The result of the search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum Linearization {
     /// There is such an order.
     Order,
     /// There is none.
@@ -68,7 +68,7 @@ pub(super) enum Found {
 }
 
 /// Searches for an order of `items`, visiting at most `states` states.
-pub(super) fn search(items: &[Item], states: usize) -> Found {
+pub(super) fn search(items: &[Item], states: usize) -> Linearization {
     Search::new(items).run(states)
 }
 
@@ -148,17 +148,17 @@ impl<'a> Search<'a> {
         search
     }
 
-    fn run(mut self, states: usize) -> Found {
+    fn run(mut self, states: usize) -> Linearization {
         let mut frames = vec![Frame { state: self.state, ..Frame::default() }];
         if !self.enter(&mut frames[0]) {
             return self.contradiction();
         }
         loop {
             if self.left == 0 {
-                return Found::Order;
+                return Linearization::Order;
             }
             if self.cache.len() > states {
-                return Found::TooMany;
+                return Linearization::TooMany;
             }
             let Some(frame) = frames.last_mut() else { return self.contradiction() };
             let Some(choice) = frame.choices.pop() else {
@@ -323,7 +323,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn contradiction(self) -> Found {
-        Found::Contradiction { stuck: self.deepest.1, pending: self.deepest.2 }
+    fn contradiction(self) -> Linearization {
+        Linearization::Contradiction { stuck: self.deepest.1, pending: self.deepest.2 }
     }
 }

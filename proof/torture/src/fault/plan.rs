@@ -10,7 +10,7 @@ use kvorum_rig::links::Effect;
 
 use super::Fault;
 use crate::cluster::{DiskFaults, Journal, WhenFull};
-use crate::flip::Place;
+use crate::flip::FileKind;
 use crate::workload::demands::Demand;
 
 /// A place in the plan's order of nodes.
@@ -134,7 +134,7 @@ pub enum Act {
         /// The node.
         rank: Rank,
         /// Which kind of file.
-        place: Place,
+        place: FileKind,
         /// Which file of that kind, and which bits.
         seed: u64,
         /// How many bits.

@@ -52,7 +52,7 @@ fn many_plans(fault: Fault, nodes: usize) -> Vec<Plan> {
     (0..300).map(|seed| draw::plan(fault, nodes, &mut Dice::new(seed))).collect()
 }
 
-/// The things that a plan leaves broken when all its steps are done.
+/// The nodes, links, disks and clients that a plan leaves broken when all its steps are done.
 fn left_broken(plan: &Plan, nodes: usize) -> Vec<String> {
     let (mut down, mut still) = (vec![0_i32; nodes], vec![0_i32; nodes]);
     let (mut links, mut disks, mut looking) = (0, 0, 0);

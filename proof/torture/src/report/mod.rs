@@ -68,7 +68,7 @@ pub struct Check {
     pub name: String,
     /// How many things it looked at.
     pub checked: u64,
-    /// The things that are counted, such as `operations`.
+    /// The unit of that count, such as `operations`.
     pub unit: String,
     /// How many problems it found.
     pub problems: u64,

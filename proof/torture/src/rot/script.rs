@@ -7,7 +7,7 @@ use std::fmt;
 
 use kvorum_rig::dice::Dice;
 
-use crate::flip::Place;
+use crate::flip::FileKind;
 
 /// Ranks of the nodes. One bit flips on the first, in runs of the other kind another one on the second.
 const NODES: usize = 3;
@@ -30,7 +30,7 @@ pub(super) struct Script {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hit {
     /// In which kind of file.
-    pub(super) place: Place,
+    pub(super) place: FileKind,
     /// The seed of the choice of a file and a bit.
     pub(super) seed: u64,
     /// The state of the node at that moment.
@@ -82,7 +82,7 @@ impl Script {
         if is_relieved && dice.chance(50) {
             // The others can only miss what came last.
             for hit in &mut hits {
-                (hit.place, hit.during) = (Place::LogEnd, During::Crash);
+                (hit.place, hit.during) = (FileKind::LogEnd, During::Crash);
             }
         }
         let strikes_leader = dice.chance(60);
@@ -108,10 +108,12 @@ impl Script {
     pub(super) fn can_show(&self, mutant: &str) -> bool {
         let (hit, event) = (self.hits.first().map(|hit| (hit.place, hit.during)), self.events.first());
         match mutant {
-            "vote-after-loss" => hit == Some((Place::LogEnd, During::Crash)) && event == Some(&Event::Relief),
+            "vote-after-loss" => {
+                hit == Some((FileKind::LogEnd, During::Crash)) && event == Some(&Event::Relief)
+            }
             // The leader sends its state before it has read it.
             "take-over-unread" => {
-                matches!(hit, Some((Place::StateTable | Place::StateBlob, During::Run)))
+                matches!(hit, Some((FileKind::StateTable | FileKind::StateBlob, During::Run)))
                     && matches!(event, Some(Event::Return | Event::Replace(_)))
                     && self.strikes_leader
             }
@@ -121,9 +123,9 @@ impl Script {
 }
 
 /// Half of all bits are those of data, as on disks.
-fn draw_place(dice: &mut Dice) -> Place {
-    let data = [Place::StateTable, Place::StateTable, Place::StateBlob];
-    if dice.chance(50) { *dice.pick(&data) } else { *dice.pick(&Place::ALL) }
+fn draw_place(dice: &mut Dice) -> FileKind {
+    let data = [FileKind::StateTable, FileKind::StateTable, FileKind::StateBlob];
+    if dice.chance(50) { *dice.pick(&data) } else { *dice.pick(&FileKind::ALL) }
 }
 
 impl fmt::Display for During {
@@ -152,7 +154,7 @@ mod tests {
         let mut places: Vec<_> = places.collect();
         places.sort_unstable();
         places.dedup();
-        assert_eq!(places, Place::ALL);
+        assert_eq!(places, FileKind::ALL);
         let came_up = |event| scripts.iter().any(|script| script.events.contains(&event));
         for event in [
             Event::Return,

@@ -11,7 +11,7 @@ use kvorum_rig::dice::Dice;
 use todc_utils::linearizability::{WGLChecker, history as theirs};
 use todc_utils::specifications::etcd::{EtcdOperation, EtcdSpecification, EtcdStatus};
 
-use super::super::wgl::{ABSENT, Found, Item, MAX_STATES, State, search};
+use super::super::wgl::{ABSENT, Item, Linearization, MAX_STATES, State, search};
 
 /// A call of a client to one register of small numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,9 +61,9 @@ fn item(operation: usize, line: &Line) -> Option<Item> {
 fn is_linearizable(lines: &[Line]) -> bool {
     let items: Vec<Item> = lines.iter().enumerate().filter_map(|(index, line)| item(index, line)).collect();
     match search(&items, MAX_STATES) {
-        Found::Order => true,
-        Found::Contradiction { .. } => false,
-        Found::TooMany => panic!("the search was given up"),
+        Linearization::Order => true,
+        Linearization::Contradiction { .. } => false,
+        Linearization::TooMany => panic!("the search was given up"),
     }
 }
 

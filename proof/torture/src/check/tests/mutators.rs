@@ -3,7 +3,7 @@
 
 use kvorum_rig::dice::Dice;
 
-use super::super::answer::Answer;
+use super::super::answer::Answered;
 use crate::history::{
     Call, Compare, Event, History, Operation, Outcome, Record, Step, StepResult, WatchNote,
 };
@@ -21,7 +21,7 @@ fn places(history: &History, which: impl Fn(&Operation) -> bool) -> Vec<usize> {
 }
 
 fn is_write(operation: &Operation) -> bool {
-    Answer::of(operation).is_some_and(|answer| answer.writes())
+    Answered::of(operation).is_some_and(|answer| answer.writes())
 }
 
 fn is_pure_read(operation: &Operation) -> bool {
@@ -313,7 +313,7 @@ pub(super) fn time_travel(history: &mut History, dice: &mut Dice) -> Option<()> 
     let newest = others
         .into_iter()
         .filter(|other| *other != index)
-        .filter_map(|other| Answer::of(&history.operations[other]).map(|answer| answer.revision));
+        .filter_map(|other| Answered::of(&history.operations[other]).map(|answer| answer.revision));
     let newest = newest.max()?;
     let operation = &mut history.operations[index];
     (operation.begun, operation.ended) = (last + 1, last + 2);
@@ -324,7 +324,7 @@ pub(super) fn time_travel(history: &mut History, dice: &mut Dice) -> Option<()> 
 pub(super) fn short_list(history: &mut History, dice: &mut Dice) -> Option<()> {
     let mut choices = Vec::new();
     for (index, operation) in history.operations.iter().enumerate() {
-        let Some(answer) = Answer::of(operation) else { continue };
+        let Some(answer) = Answered::of(operation) else { continue };
         for (place, result) in answer.results.iter().enumerate() {
             if matches!(result, StepResult::Got(Some(record)) if record.value.contains(',')) {
                 choices.push((index, place));
@@ -343,7 +343,7 @@ pub(super) fn short_list(history: &mut History, dice: &mut Dice) -> Option<()> {
 pub(super) fn wrong_delete(history: &mut History, dice: &mut Dice) -> Option<()> {
     let mut choices = Vec::new();
     for (index, operation) in history.operations.iter().enumerate() {
-        let Some(answer) = Answer::of(operation) else { continue };
+        let Some(answer) = Answered::of(operation) else { continue };
         // A deletion alone could be the work of somebody of unknown outcome.
         let puts = answer.results.contains(&StepResult::Put);
         for (place, result) in answer.results.iter().enumerate().filter(|_| puts) {

@@ -2,7 +2,7 @@
 //! what contradicts itself.
 
 use super::super::register::items_of;
-use super::super::wgl::{Found, MAX_STATES, search};
+use super::super::wgl::{Linearization, MAX_STATES, search};
 use super::super::{Verdict, register};
 use super::model::{
     Scene, delete, failed, get, mod_revision, put, put_leased, seed_read, seed_write, steps, txn, unknown,
@@ -136,8 +136,8 @@ fn a_search_that_is_too_long_is_given_up() {
     }
     scene.record((200, 201), seed_read(K), found("w"));
     let items = items_of(&scene.history, K);
-    assert_eq!(search(&items, 100), Found::TooMany);
-    assert!(matches!(search(&items, MAX_STATES), Found::Contradiction { .. }));
+    assert_eq!(search(&items, 100), Linearization::TooMany);
+    assert!(matches!(search(&items, MAX_STATES), Linearization::Contradiction { .. }));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use kvorum_rig::links::Effect;
 
 use super::{Draft, links, millis};
 use crate::fault::plan::Act;
-use crate::flip::Place;
+use crate::flip::FileKind;
 use crate::workload::demands::Demand;
 
 pub(in crate::fault) fn membership(draft: &mut Draft<'_>) {
@@ -64,7 +64,12 @@ pub(in crate::fault) fn wipe_same_id(draft: &mut Draft<'_>) {
 
 pub(in crate::fault) fn bit_flip(draft: &mut Draft<'_>) {
     draft.plan.leader_first = draft.dice.chance(40);
-    let place = *draft.dice.pick(&[Place::LogTable, Place::LogAhead, Place::StateTable, Place::StateTable]);
+    let place = *draft.dice.pick(&[
+        FileKind::LogTable,
+        FileKind::LogAhead,
+        FileKind::StateTable,
+        FileKind::StateTable,
+    ]);
     let bits = 1 + draft.dice.below(8);
     let seed = draft.dice.next();
     let is_killed = draft.dice.chance(50);

@@ -149,7 +149,7 @@ pub(super) fn unrenewed(leases: &[i64], answers: &BTreeMap<i64, i64>, is_safe: b
 }
 
 /// The answer to a call; `None` if nothing was in time.
-type Answer<T> = Option<Result<T, Status>>;
+type InTime<T> = Option<Result<T, Status>>;
 
 /// True if it comes from the node itself, be it a refusal, and not from a connection that broke.
 pub(super) fn is_answer<T>(answer: Option<&Result<T, Status>>) -> bool {
@@ -164,7 +164,7 @@ pub(super) fn is_answer<T>(answer: Option<&Result<T, Status>>) -> bool {
 async fn at_once<T>(
     calls: impl Iterator<Item = impl Future<Output = Result<T, Status>>>,
     end: Instant,
-) -> Vec<Answer<T>> {
+) -> Vec<InTime<T>> {
     join_all(calls.map(|call| async move { timeout_at(end, call).await.ok() })).await
 }
 
@@ -179,7 +179,7 @@ struct Burst<'s> {
 
 impl Burst<'_> {
     /// Demands that the node has answered all of them.
-    fn demand_answers<T>(&mut self, what: &str, answers: &[Answer<T>]) {
+    fn demand_answers<T>(&mut self, what: &str, answers: &[InTime<T>]) {
         let silent: Vec<_> = answers.iter().filter(|answer| !is_answer(answer.as_ref())).collect();
         if silent.is_empty() {
             return;
@@ -211,7 +211,7 @@ impl Burst<'_> {
     }
 
     /// A put as the checkers see it, and what was told of it.
-    async fn put(&self, key: String, lease: i64) -> (Operation, Answer<i64>) {
+    async fn put(&self, key: String, lease: i64) -> (Operation, InTime<i64>) {
         let value = format!("v{}", self.shared.new_value());
         let request = over_grpc::put(&key, &value, Some(lease));
         let call = Call::one(Step::Put { key, value, lease: Some(lease) });
