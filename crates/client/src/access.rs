@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use crate::call::{Call, Effect, Settled};
 use crate::credentials::Field;
 use crate::error::strange;
-use crate::query::Query;
 use crate::{Client, Error, Range};
 
 /// The least key there can be, and as the end of a range: no end.
@@ -225,22 +224,17 @@ impl Client {
     /// # Errors
     /// `Api` with code `user_not_found`; `InvalidInput` for [`Right::ReadWrite`] and other ranges.
     pub async fn auth_can(&self, user: &str, right: Right, keys: &Range) -> Result<Permission, Error> {
-        let mut query = Query::default();
-        query.text("user", Some(user));
-        query.text("right", Some(right.name()));
-        match keys {
-            Range::All => query.text("prefix", Some("")),
-            Range::Key(key) => query.bytes("key", Some(key)),
-            Range::Prefix(prefix) => query.bytes("prefix", Some(prefix)),
-            Range::Between { .. } => {
-                return Err(Error::InvalidInput("ask for a key or a prefix".to_owned()));
-            }
-        }
+        let call = Call::read("/v1/auth/can").parameter("user", Some(user));
+        let call = call.parameter("right", Some(right.name()));
+        let call = match keys {
+            Range::All => call.parameter("prefix", Some("")),
+            Range::Key(_) | Range::Prefix(_) => keys.add_to_query(call),
+            Range::Between { .. } => return Err(Error::InvalidInput("ask for a key or a prefix".to_owned())),
+        };
         if right == Right::ReadWrite {
             return Err(Error::InvalidInput("ask for reading and for writing one by one".to_owned()));
         }
-        let path = query.append_to("/v1/auth/can");
-        self.execute(&Call::new(Method::GET, path, Effect::Read).of_field(Field::Oversight)).await?.json()
+        self.execute(&call.of_field(Field::Oversight)).await?.json()
     }
 
     /// The names of all users.

@@ -6,7 +6,6 @@ use serde_json::json;
 
 use crate::call::{Call, Effect};
 use crate::credentials::Field;
-use crate::query::Query;
 use crate::{Client, Error};
 
 /// An alarm that is or was raised.
@@ -39,8 +38,7 @@ pub struct Disarmed {
 impl Client {
     /// The raised alarms.
     pub async fn alarms(&self) -> Result<Alarms, Error> {
-        let call = Call::new(Method::GET, "/v1/alarms", Effect::Read).of_field(Field::Oversight);
-        self.execute(&call).await?.json()
+        self.execute(&Call::read("/v1/alarms").of_field(Field::Oversight)).await?.json()
     }
 
     /// Raises an alarm (`NOSPACE`, `CORRUPT`) for a member, unless it is raised.
@@ -53,13 +51,10 @@ impl Client {
     /// Disarms the raised alarms, or only those of a kind (`NOSPACE`, `CORRUPT`) or member.
     /// Their causes may raise them again.
     pub async fn disarm(&self, alarm: Option<&str>, member_id: Option<u64>) -> Result<Disarmed, Error> {
-        let mut query = Query::default();
-        query.text("alarm", alarm);
-        query.number("member_id", member_id);
-        let path = query.append_to("/v1/alarms");
         // Twice does no more than once.
-        let call = Call::new(Method::DELETE, path, Effect::RepeatableWrite).of_field(Field::Management);
-        self.execute(&call).await?.json()
+        let call =
+            Call::new(Method::DELETE, "/v1/alarms", Effect::RepeatableWrite).of_field(Field::Management);
+        self.execute(&call.parameter("alarm", alarm).parameter("member_id", member_id)).await?.json()
     }
 }
 

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Call, Effect, Stream};
+use crate::call::{Call, Stream};
 use crate::credentials::Field;
 use crate::error::root_cause;
-use crate::query::Query;
 use crate::{Client, Consistency, Error};
 
 /// How long a node may send nothing. Its disk may be busy, but not for that long.
@@ -87,8 +85,7 @@ pub struct TestRestore {
 impl Client {
     /// The state of the cluster's archive, as the node that answers knows it.
     pub async fn archive_status(&self) -> Result<ArchiveStatus, Error> {
-        let call = Call::new(Method::GET, "/v1/backup/status", Effect::Read).of_field(Field::Oversight);
-        self.execute(&call).await?.json()
+        self.execute(&Call::read("/v1/backup/status").of_field(Field::Oversight)).await?.json()
     }
 
     /// Asks for a backup of the whole store. With [`Consistency::Local`] it holds what the node that
@@ -96,10 +93,7 @@ impl Client {
     ///
     /// The client's time limit is how long it tries to be served, and not for the pieces that follow.
     pub async fn backup(&self, consistency: Consistency) -> Result<Backup, Error> {
-        let mut query = Query::default();
-        query.text("consistency", consistency.parameter());
-        let path = query.append_to("/v1/backup");
-        let call = Call::new(Method::GET, path, Effect::Read).of_field(Field::Management);
+        let call = consistency.add_to(Call::read("/v1/backup")).of_field(Field::Management);
         Ok(Backup { stream: self.execute_as(&call).await? })
     }
 }

@@ -66,7 +66,7 @@ impl Effect {
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     method: Method,
-    path: String,
+    pub(crate) path: String,
     headers: HeaderMap,
     body: Bytes,
     effect: Effect,
@@ -78,6 +78,11 @@ impl Call {
     pub(crate) fn new(method: Method, path: impl Into<String>, effect: Effect) -> Self {
         let headers = HeaderMap::new();
         Self { method, path: path.into(), headers, body: Bytes::new(), effect, field: Field::Data }
+    }
+
+    /// A `GET`, which changes nothing.
+    pub(crate) fn read(path: impl Into<String>) -> Self {
+        Self::new(Method::GET, path, Effect::Read)
     }
 
     pub(crate) fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {

@@ -5,11 +5,11 @@
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use crate::call::{Call, Effect};
 use crate::credentials::Field;
-use crate::query::Query;
+use crate::item::without_defaults;
 use crate::{Alarm, Client, Error};
 
 /// The role of a node at the moment.
@@ -187,14 +187,12 @@ struct Added {
 impl Client {
     /// How the node that answers sees itself.
     pub async fn status(&self) -> Result<NodeStatus, Error> {
-        let call = Call::new(Method::GET, "/v1/status", Effect::Read).of_field(Field::Oversight);
-        self.execute(&call).await?.json()
+        self.execute(&Call::read("/v1/status").of_field(Field::Oversight)).await?.json()
     }
 
     /// All members, each with its own status if it is reachable.
     pub async fn members(&self) -> Result<Members, Error> {
-        let call = Call::new(Method::GET, "/v1/members", Effect::Read).of_field(Field::Oversight);
-        self.execute(&call).await?.json()
+        self.execute(&Call::read("/v1/members").of_field(Field::Oversight)).await?.json()
     }
 
     /// Adds a learner and waits until it has caught up. Repeating it for the
@@ -204,7 +202,8 @@ impl Client {
     /// `Timeout` if it is still catching up at the time limit; the cluster goes
     /// on, and the details hold `matched_index` and `last_log_index`.
     pub async fn add_member(&self, id: u64, addr: &str) -> Result<(), Error> {
-        self.manage(Method::POST, "/v1/members", Some(&json!({ "id": id, "addr": addr }))).await
+        let call = manage(Method::POST, "/v1/members").json(&json!({ "id": id, "addr": addr }));
+        self.execute(&call).await.map(drop)
     }
 
     /// Adds the node at `addr` as [`Self::add_member`] does, and returns its id: it is asked for that
@@ -214,59 +213,43 @@ impl Client {
     /// `Timeout` if it is still catching up at the time limit; the cluster goes on, also with making
     /// it a voter.
     pub async fn add_node(&self, id: Option<u64>, addr: &str, votes: bool) -> Result<u64, Error> {
-        let mut body = Map::new();
-        body.insert("addr".to_owned(), addr.into());
-        if let Some(id) = id {
-            body.insert("id".to_owned(), id.into());
-        }
-        if votes {
-            body.insert("promote".to_owned(), true.into());
-        }
-        let call = Call::new(Method::POST, "/v1/members", Effect::Write)
-            .json(&Value::Object(body))
-            .of_field(Field::Management);
+        let body = without_defaults(json!({ "addr": addr, "id": id, "promote": votes }));
+        let call = manage(Method::POST, "/v1/members").json(&body.into());
         self.execute(&call).await?.json().map(|added: Added| added.id)
     }
 
     /// Makes a learner a voter.
     pub async fn promote(&self, id: u64) -> Result<(), Error> {
-        self.manage(Method::POST, &format!("/v1/members/{id}/promote"), None).await
+        self.execute(&manage(Method::POST, format!("/v1/members/{id}/promote"))).await.map(drop)
     }
 
     /// Takes a member out. `force` does so even where the cluster would warn.
     pub async fn remove(&self, id: u64, force: bool) -> Result<(), Error> {
-        let mut query = Query::default();
-        query.flag("force", force);
-        self.manage(Method::DELETE, &query.append_to(format!("/v1/members/{id}")), None).await
+        self.execute(&removal(id).flag("force", force)).await.map(drop)
     }
 
     /// Takes a member out whose vote `successor` gets in the same change: a learner that has caught
     /// up.
     pub async fn replace(&self, id: u64, successor: u64) -> Result<(), Error> {
-        let mut query = Query::default();
-        query.number("successor", Some(successor));
-        self.manage(Method::DELETE, &query.append_to(format!("/v1/members/{id}")), None).await
+        self.execute(&removal(id).parameter("successor", Some(successor))).await.map(drop)
     }
 
     /// Makes exactly these members the voters, in one change.
     pub async fn change_membership(&self, voters: &[u64]) -> Result<(), Error> {
-        self.manage(Method::POST, "/change-membership", Some(&json!(voters))).await
+        self.execute(&manage(Method::POST, "/change-membership").json(&json!(voters))).await.map(drop)
     }
 
     /// Hands leadership to `to`, or to the member that has caught up best, and
     /// returns the new leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let body = to.map_or_else(|| json!({}), |to| json!({ "to": to }));
-        let call = Call::new(Method::POST, "/v1/leader/transfer", Effect::Write)
-            .json(&body)
-            .of_field(Field::Management);
+        let call = manage(Method::POST, "/v1/leader/transfer").json(&body);
         self.execute(&call).await?.json().map(|done: Transferred| done.leader_id)
     }
 
     /// Builds a snapshot on the node that answers and drops its log behind it.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        let call = Call::new(Method::POST, "/v1/snapshot", Effect::Write).of_field(Field::Management);
-        self.execute(&call).await?.json()
+        self.execute(&manage(Method::POST, "/v1/snapshot")).await?.json()
     }
 
     /// Forms a cluster of `voters`, or of the node that answers alone if there
@@ -275,7 +258,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `already_initialized` if the node belongs to a cluster.
     pub async fn init(&self, voters: &[(u64, String)]) -> Result<(), Error> {
-        self.manage(Method::POST, "/init", Some(&json!(voters))).await
+        self.execute(&manage(Method::POST, "/init").json(&json!(voters))).await.map(drop)
     }
 
     /// Checks that the node is alive: an error if not.
@@ -291,16 +274,17 @@ impl Client {
 
     /// The release that runs on the node that answers.
     pub async fn version(&self) -> Result<VersionInfo, Error> {
-        self.execute(&Call::new(Method::GET, "/version", Effect::Read)).await?.json()
+        self.execute(&Call::read("/version")).await?.json()
     }
+}
 
-    async fn manage(&self, method: Method, path: &str, body: Option<&Value>) -> Result<(), Error> {
-        let mut call = Call::new(method, path, Effect::Write).of_field(Field::Management);
-        if let Some(body) = body {
-            call = call.json(body);
-        }
-        self.execute(&call).await.map(drop)
-    }
+/// A change of the cluster itself.
+fn manage(method: Method, path: impl Into<String>) -> Call {
+    Call::new(method, path, Effect::Write).of_field(Field::Management)
+}
+
+fn removal(id: u64) -> Call {
+    manage(Method::DELETE, format!("/v1/members/{id}"))
 }
 
 #[cfg(test)]

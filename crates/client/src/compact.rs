@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::call::{Call, Effect, Settled};
+use crate::item::without_defaults;
 use crate::{Client, Error};
 
 /// The answer to a compaction.
@@ -28,12 +29,9 @@ impl Client {
     /// `Timeout` if the node waits no longer: the revisions are given up, and their
     /// space is still being given back.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<Compacted, Error> {
-        let mut body = json!({ "revision": revision });
-        if let (true, Some(body)) = (physical, body.as_object_mut()) {
-            body.insert("physical".to_owned(), true.into());
-        }
+        let body = without_defaults(json!({ "revision": revision, "physical": physical }));
         let effect = if physical { Effect::Write } else { Effect::RepeatableWrite };
-        let call = Call::new(Method::POST, "/v1/compact", effect).json(&body);
+        let call = Call::new(Method::POST, "/v1/compact", effect).json(&body.into());
         match self.settle(&call, "compacted").await? {
             Settled::Done(answer) => answer.json(),
             Settled::Already { refusal } => {

@@ -3,14 +3,12 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use reqwest::Method;
 use serde::Deserialize;
 
-use crate::call::{Call, Effect};
+use crate::call::Call;
 use crate::credentials::Field;
 use crate::item::decode_bytes;
 use crate::kv::path_of_key;
-use crate::query::Query;
 use crate::{Client, Consistency, Error, Item, NodeStatus};
 
 /// How long a single member may take to tell what it has noted.
@@ -74,13 +72,9 @@ impl Client {
     /// Reads versions of `key`, deletions too. A key that never existed has none, as far as is known.
     pub async fn history(&self, key: impl AsRef<[u8]>, options: HistoryOptions) -> Result<History, Error> {
         let key = key.as_ref();
-        let mut query = Query::default();
-        query.number("before", options.before);
-        query.number("limit", options.limit);
-        query.flag("keys_only", options.keys_only);
-        query.text("consistency", options.consistency.parameter());
-        let path = query.append_to(path_of_key("/v1/history", key)?);
-        let answer = self.execute(&Call::new(Method::GET, path, Effect::Read)).await?;
+        let call = Call::read(path_of_key("/v1/history", key)?).parameter("before", options.before);
+        let call = call.parameter("limit", options.limit).flag("keys_only", options.keys_only);
+        let answer = self.execute(&options.consistency.add_to(call)).await?;
         let body: HistoryBody = answer.json()?;
         let versions = body.versions.into_iter().map(|version| version.decode(key, &answer.endpoint));
         Ok(History {
@@ -132,10 +126,8 @@ impl Client {
         Ok(self.moment("revision", revision).await?.time_ms)
     }
 
-    async fn moment(&self, name: &str, value: impl Into<i128>) -> Result<MomentBody, Error> {
-        let mut query = Query::default();
-        query.number(name, Some(value));
-        let call = Call::new(Method::GET, query.append_to("/v1/moments"), Effect::Read);
+    async fn moment(&self, name: &str, value: impl ToString) -> Result<MomentBody, Error> {
+        let call = Call::read("/v1/moments").parameter(name, Some(value));
         self.execute(&call.of_field(Field::Oversight)).await?.json()
     }
 }

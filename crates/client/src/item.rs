@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::Error;
 use crate::error::strange;
@@ -90,6 +90,13 @@ pub(crate) fn decode_bytes(
             .map_err(|error| strange(endpoint, format!("undecodable Base64: {error}"))),
         (None, None) => Ok(None),
     }
+}
+
+/// The fields of a request but for those that are null, false or an empty list: nodes take them to be so.
+pub(crate) fn without_defaults(request: Value) -> Map<String, Value> {
+    let Value::Object(mut fields) = request else { unreachable!("requests are written as objects") };
+    fields.retain(|_, value| !value.is_null() && *value != false && *value != json!([]));
+    fields
 }
 
 /// Shorter than this, bytes are sent in whichever form is easier to read.

@@ -8,7 +8,7 @@ use reqwest::header::{HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::{Deserialize, Serialize};
 
 use crate::call::{Call, Effect};
-use crate::query::{Query, encode};
+use crate::query::encode;
 use crate::{Client, Error};
 
 const LONGEST_IDEMPOTENCY_KEY: usize = 256;
@@ -37,12 +37,12 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// The query parameter, absent for the API's default.
-    pub(crate) fn parameter(self) -> Option<&'static str> {
+    /// Asks for it in a call; the API's default is left out.
+    pub(crate) fn add_to(self, call: Call) -> Call {
         match self {
-            Self::Linearizable => None,
-            Self::Lease => Some("lease"),
-            Self::Local => Some("local"),
+            Self::Linearizable => call,
+            Self::Lease => call.parameter("consistency", Some("lease")),
+            Self::Local => call.parameter("consistency", Some("local")),
         }
     }
 }
@@ -126,11 +126,9 @@ impl Client {
         value: impl Into<Bytes>,
         options: PutOptions,
     ) -> Result<Written, Error> {
-        let mut query = Query::default();
-        query.number("lease", options.lease);
-        let path = query.append_to(key_path(key.as_ref())?);
+        let path = key_path(key.as_ref())?;
         let call = write_call(Method::PUT, path, options.idempotency_key.as_deref(), options.condition)?;
-        self.execute(&call.body(value.into())).await?.json()
+        self.execute(&call.parameter("lease", options.lease).body(value.into())).await?.json()
     }
 
     /// Reads `key`; `None` if it does not exist (at that revision).
@@ -138,11 +136,8 @@ impl Client {
     /// # Errors
     /// `Api` with code `compacted` or `future_revision` if the revision cannot be read.
     pub async fn get(&self, key: impl AsRef<[u8]>, options: GetOptions) -> Result<Option<Found>, Error> {
-        let mut query = Query::default();
-        query.number("revision", options.revision);
-        query.text("consistency", options.consistency.parameter());
-        let path = query.append_to(key_path(key.as_ref())?);
-        let answer = match self.execute(&Call::new(Method::GET, path, Effect::Read)).await {
+        let call = Call::read(key_path(key.as_ref())?).parameter("revision", options.revision);
+        let answer = match self.execute(&options.consistency.add_to(call)).await {
             Ok(answer) => answer,
             Err(Error::Api { code, .. }) if code == "not_found" => return Ok(None),
             Err(error) => return Err(error),

@@ -11,7 +11,6 @@ use serde_json::json;
 
 use crate::call::{Call, Effect, Settled};
 use crate::item::KeyBody;
-use crate::query::Query;
 use crate::{Client, Error};
 
 /// A lease with its time to live.
@@ -105,10 +104,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `lease_not_found` if it has ended.
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
-        let mut query = Query::default();
-        query.flag("keys", keys);
-        let path = query.append_to(format!("/v1/leases/{id}"));
-        let answer = self.execute(&Call::new(Method::GET, path, Effect::Read)).await?;
+        let answer = self.execute(&Call::read(format!("/v1/leases/{id}")).flag("keys", keys)).await?;
         let body: StatusBody = answer.json()?;
         let decode = |keys: Vec<KeyBody>| keys.into_iter().map(|key| key.decode(&answer.endpoint)).collect();
         let keys = body.keys.map(decode).transpose()?;
@@ -118,7 +114,7 @@ impl Client {
 
     /// The ids of all leases.
     pub async fn leases(&self) -> Result<Leases, Error> {
-        self.execute(&Call::new(Method::GET, "/v1/leases", Effect::Read)).await?.json()
+        self.execute(&Call::read("/v1/leases")).await?.json()
     }
 }
 

@@ -2,13 +2,11 @@
 
 use std::collections::VecDeque;
 
-use reqwest::Method;
 use serde::Deserialize;
 
-use crate::call::{Call, Effect};
+use crate::call::Call;
 use crate::error::{DAMAGED, strange};
 use crate::item::{ItemBody, decode_items};
-use crate::query::Query;
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// Keys that a scan with a limit asks for at once, well below what a node allows.
@@ -58,11 +56,8 @@ impl Client {
     /// # Errors
     /// `Api` with code `compacted` if the listing's revision has been compacted.
     pub async fn list(&self, options: &ListOptions, cursor: Option<&str>) -> Result<Page, Error> {
-        let mut query = query(options);
-        query.number("limit", options.limit);
-        query.flag("keys_only", options.keys_only);
-        query.text("cursor", cursor);
-        let answer = self.execute(&list_call(query)).await?;
+        let call = listing(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
+        let answer = self.execute(&call.parameter("cursor", cursor)).await?;
         let page: PageBody = answer.json()?;
         let items = decode_items(page.items, &answer.endpoint)?;
         Ok(Page { revision: page.revision, items, more: page.more, cursor: page.cursor })
@@ -70,9 +65,7 @@ impl Client {
 
     /// The number of keys in the range.
     pub async fn count(&self, options: &ListOptions) -> Result<Count, Error> {
-        let mut query = query(options);
-        query.flag("count_only", true);
-        self.execute(&list_call(query)).await?.json()
+        self.execute(&listing(options).flag("count_only", true)).await?.json()
     }
 
     /// The store's revision, after something that `settled` says has happened: that
@@ -99,16 +92,9 @@ impl Client {
     }
 }
 
-fn list_call(query: Query) -> Call {
-    Call::new(Method::GET, query.append_to("/v1/kv"), Effect::Read)
-}
-
-fn query(options: &ListOptions) -> Query {
-    let mut query = Query::default();
-    options.range.add_to_listing(&mut query);
-    query.number("revision", options.revision);
-    query.text("consistency", options.consistency.parameter());
-    query
+fn listing(options: &ListOptions) -> Call {
+    let call = options.range.add_to_listing(Call::read("/v1/kv"));
+    options.consistency.add_to(call.parameter("revision", options.revision))
 }
 
 /// Follows the cursors of a listing. Holds one page at a time.

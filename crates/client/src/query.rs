@@ -2,6 +2,8 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
+use crate::call::Call;
+
 /// Everything but the characters that mean themselves wherever they stand.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -10,29 +12,21 @@ pub(crate) fn encode(bytes: &[u8]) -> String {
     percent_encode(bytes, RESERVED).to_string()
 }
 
-/// Collects the parameters; those that are not given are left out.
-#[derive(Debug, Default)]
-pub(crate) struct Query(Vec<String>);
-
-impl Query {
-    pub(crate) fn bytes(&mut self, name: &str, value: Option<&[u8]>) {
-        self.0.extend(value.map(|value| format!("{name}={}", encode(value))));
+/// Parameters are added in their order; those that are not given are left out.
+impl Call {
+    pub(crate) fn bytes_parameter(mut self, name: &str, value: Option<impl AsRef<[u8]>>) -> Self {
+        if let Some(value) = value {
+            let separator = if self.path.contains('?') { '&' } else { '?' };
+            self.path = format!("{}{separator}{name}={}", self.path, encode(value.as_ref()));
+        }
+        self
     }
 
-    pub(crate) fn text(&mut self, name: &str, value: Option<&str>) {
-        self.bytes(name, value.map(str::as_bytes));
+    pub(crate) fn parameter(self, name: &str, value: Option<impl ToString>) -> Self {
+        self.bytes_parameter(name, value.map(|value| value.to_string()))
     }
 
-    pub(crate) fn number(&mut self, name: &str, value: Option<impl Into<i128>>) {
-        self.0.extend(value.map(|value| format!("{name}={}", value.into())));
-    }
-
-    pub(crate) fn flag(&mut self, name: &str, on: bool) {
-        self.0.extend(on.then(|| format!("{name}=true")));
-    }
-
-    pub(crate) fn append_to(self, path: impl Into<String>) -> String {
-        let path = path.into();
-        if self.0.is_empty() { path } else { format!("{path}?{}", self.0.join("&")) }
+    pub(crate) fn flag(self, name: &str, on: bool) -> Self {
+        self.parameter(name, on.then_some(true))
     }
 }

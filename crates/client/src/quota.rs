@@ -63,8 +63,7 @@ struct RemovedBody {
 impl Client {
     /// The quotas whose keys the caller may read, in the order of their prefixes.
     pub async fn quotas(&self) -> Result<Vec<Quota>, Error> {
-        let call = Call::new(Method::GET, "/v1/quotas", Effect::Read).of_field(Field::Oversight);
-        let answer = self.execute(&call).await?;
+        let answer = self.execute(&Call::read("/v1/quotas").of_field(Field::Oversight)).await?;
         let AllBody { quotas } = answer.json()?;
         quotas.into_iter().map(|quota| quota.decode(&answer.endpoint)).collect()
     }

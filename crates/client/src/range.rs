@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
+use crate::call::Call;
 use crate::item::insert_shorter;
-use crate::query::Query;
 
 /// The least key there can be: no key is empty.
 const FIRST_KEY: &[u8] = &[0];
@@ -40,28 +40,22 @@ impl Range {
     }
 
     /// Adds the range to a listing's query, which knows no single key.
-    pub(crate) fn add_to_listing(&self, query: &mut Query) {
-        match self {
-            Self::Key(key) => {
-                let after = [key.as_ref(), FIRST_KEY].concat();
-                query.bytes("start", Some(key));
-                query.bytes("end", Some(&after));
-            }
-            Self::All | Self::Prefix(_) | Self::Between { .. } => self.add_to_query(query),
-        }
+    pub(crate) fn add_to_listing(&self, call: Call) -> Call {
+        let Self::Key(key) = self else { return self.add_to_query(call) };
+        let after = [key.as_ref(), FIRST_KEY].concat();
+        call.bytes_parameter("start", Some(key)).bytes_parameter("end", Some(after))
     }
 
     /// Adds the range to a watch's query.
-    pub(crate) fn add_to_query(&self, query: &mut Query) {
+    pub(crate) fn add_to_query(&self, call: Call) -> Call {
         match self {
-            Self::All => {}
-            Self::Key(key) => query.bytes("key", Some(key)),
-            Self::Prefix(prefix) => query.bytes("prefix", Some(prefix)),
+            Self::All => call,
+            Self::Key(key) => call.bytes_parameter("key", Some(key)),
+            Self::Prefix(prefix) => call.bytes_parameter("prefix", Some(prefix)),
             Self::Between { start, end } => {
                 // A watch takes an end with a start only.
-                let least = end.is_some().then_some(FIRST_KEY);
-                query.bytes("start", start.as_deref().or(least));
-                query.bytes("end", end.as_deref());
+                let start = start.as_deref().or(end.is_some().then_some(FIRST_KEY));
+                call.bytes_parameter("start", start).bytes_parameter("end", end.as_ref())
             }
         }
     }

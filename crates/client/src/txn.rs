@@ -12,7 +12,6 @@ use crate::call::{Answer, Call, Effect};
 use crate::error::strange;
 use crate::item::{ItemBody, decode_items, insert_shorter};
 use crate::kv::{keyed_call, new_idempotency_key};
-use crate::query::Query;
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// How what a key has relates to what is compared with it.
@@ -411,9 +410,8 @@ impl Client {
 }
 
 fn txn_call(options: &TxnOptions) -> Result<Call, Error> {
-    let mut query = Query::default();
-    query.text("consistency", options.consistency.parameter());
-    keyed_call(Method::POST, query.append_to("/v1/txn"), options.idempotency_key.as_deref())
+    let call = keyed_call(Method::POST, "/v1/txn".to_owned(), options.idempotency_key.as_deref())?;
+    Ok(options.consistency.add_to(call))
 }
 
 #[derive(Debug, Deserialize)]

@@ -11,15 +11,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use reqwest::Method;
 use reqwest::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::call::{Call, Effect, FIRST_PAUSE, LONGEST_PAUSE, Stream};
+use crate::call::{Call, FIRST_PAUSE, LONGEST_PAUSE, Stream};
 use crate::error::{ErrorBody, strange};
 use crate::item::{ItemBody, KeyBody};
-use crate::query::Query;
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
 
@@ -249,17 +247,17 @@ impl Watch {
     }
 
     fn call(&self) -> Call {
-        let mut query = Query::default();
-        self.options.range.add_to_query(&mut query);
-        query.number("from_revision", self.options.from_revision);
-        query.flag("previous", self.options.previous);
         let only = self.options.only.map(|kind| match kind {
             EventKind::Put => "put",
             EventKind::Delete => "delete",
         });
-        query.text("only", only);
-        let path = query.append_to("/v1/watch");
-        let call = Call::new(Method::GET, path, Effect::Read)
+        let call = self
+            .options
+            .range
+            .add_to_query(Call::read("/v1/watch"))
+            .parameter("from_revision", self.options.from_revision)
+            .flag("previous", self.options.previous)
+            .parameter("only", only)
             .header(ACCEPT, HeaderValue::from_static("text/event-stream, application/json"));
         match self.passed {
             None => call,
