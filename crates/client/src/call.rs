@@ -518,7 +518,7 @@ fn refused<T>(
     let retry_after =
         headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()).map(Duration::from_secs);
     let told = match serde_json::from_slice::<ErrorBody>(body) {
-        Ok(ErrorBody { error }) => Some((status, error)),
+        Ok(ErrorBody { error }) => Some((status.as_u16(), error)),
         Err(_) if call.path.starts_with("/v3/") => etcd_error::read(body, call.effect.changes_something()),
         Err(_) => None,
     };
@@ -548,11 +548,11 @@ fn stopped<T>(attempt: Attempt<T>, completed: u64) -> Attempt<T> {
 }
 
 /// Judges an error in the cluster's own words.
-fn judge<T>(call: &Call, status: StatusCode, parts: ErrorParts, retry_after: Option<Duration>) -> Attempt<T> {
+fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Duration>) -> Attempt<T> {
     let message = parts.message.clone();
     match parts.code.as_str() {
         WRONG_CLUSTER if call.effect != Effect::Probe => {
-            Attempt::Refused { error: parts.refusal(status.as_u16()), retry_after }
+            Attempt::Refused { error: parts.refusal(status), retry_after }
         }
         "not_leader" | "unavailable" | "overloaded" | "user_overloaded" => {
             Attempt::Refused { error: Error::Unavailable { message }, retry_after }
@@ -563,7 +563,7 @@ fn judge<T>(call: &Call, status: StatusCode, parts: ErrorParts, retry_after: Opt
             message,
         }),
         // Certainly not carried out, and no other node would; it ends by an operator's hand.
-        "no_space" | "quota_exceeded" | "corrupt" => Attempt::Final(parts.refusal(status.as_u16())),
+        "no_space" | "quota_exceeded" | "corrupt" => Attempt::Final(parts.refusal(status)),
         "outcome_unknown" => Attempt::Lost { error: Error::OutcomeUnknown { message }, retry_after },
         "timeout" => {
             let error = Error::Timeout { message, details: parts.details };
@@ -576,8 +576,8 @@ fn judge<T>(call: &Call, status: StatusCode, parts: ErrorParts, retry_after: Opt
             }
         }
         _ => {
-            let error = parts.refusal(status.as_u16());
-            if status.is_server_error() {
+            let error = parts.refusal(status);
+            if (500..600).contains(&status) {
                 Attempt::Lost { error, retry_after }
             } else {
                 Attempt::Final(error)

@@ -3,7 +3,6 @@
 //! Users and roles are managed by calls that etcd has too, and whose errors it has worded. Callers
 //! here see the codes and statuses that the rest of the API would answer.
 
-use reqwest::StatusCode;
 use serde::Deserialize;
 use serde_json::Map;
 
@@ -20,87 +19,67 @@ struct EtcdErrorBody {
 const PREFIX: &str = "etcdserver: ";
 
 /// The status and code that stand for an error of etcd's, and a message if its own is not clear.
-type Known = (&'static str, StatusCode, &'static str, Option<&'static str>);
+type Known = (&'static str, u16, &'static str, Option<&'static str>);
 
 const KNOWN: [Known; 24] = [
     // The client sends no empty name, so that this is about the caller.
-    (
-        "user name is empty",
-        StatusCode::UNAUTHORIZED,
-        "unauthenticated",
-        Some("this cluster asks who calls, and nobody was named"),
-    ),
-    (
-        "invalid auth token",
-        StatusCode::UNAUTHORIZED,
-        "invalid_token",
-        Some("the token is not valid, or not any more"),
-    ),
+    ("user name is empty", 401, "unauthenticated", Some("this cluster asks who calls, and nobody was named")),
+    ("invalid auth token", 401, "invalid_token", Some("the token is not valid, or not any more")),
     (
         "revision of auth store is old",
-        StatusCode::UNAUTHORIZED,
+        401,
         "old_auth_revision",
         Some("users or roles were changed since this login"),
     ),
     (
         "authentication failed, invalid user ID or password",
-        StatusCode::UNAUTHORIZED,
+        401,
         "wrong_password",
         Some("there is no such user, or it has another password"),
     ),
     (
         "auth: authentication failed, password was given for no password user",
-        StatusCode::UNAUTHORIZED,
+        401,
         "no_password",
         Some("this user has no password"),
     ),
-    (
-        "permission denied",
-        StatusCode::FORBIDDEN,
-        "permission_denied",
-        Some("the user has no right to do this"),
-    ),
-    ("user name not found", StatusCode::NOT_FOUND, "user_not_found", Some("there is no such user")),
-    ("role name not found", StatusCode::NOT_FOUND, "role_not_found", Some("there is no such role")),
-    (
-        "role is not granted to the user",
-        StatusCode::NOT_FOUND,
-        "role_not_granted",
-        Some("the user does not have this role"),
-    ),
+    ("permission denied", 403, "permission_denied", Some("the user has no right to do this")),
+    ("user name not found", 404, "user_not_found", Some("there is no such user")),
+    ("role name not found", 404, "role_not_found", Some("there is no such role")),
+    ("role is not granted to the user", 404, "role_not_granted", Some("the user does not have this role")),
     (
         "permission is not granted to the role",
-        StatusCode::NOT_FOUND,
+        404,
         "right_not_granted",
         Some("the role has no right to exactly these keys"),
     ),
-    ("user name already exists", StatusCode::CONFLICT, "user_exists", Some("the user exists already")),
-    ("role name already exists", StatusCode::CONFLICT, "role_exists", Some("the role exists already")),
-    ("root user does not exist", StatusCode::CONFLICT, "no_root_user", Some("there is no user root")),
+    ("user name already exists", 409, "user_exists", Some("the user exists already")),
+    ("role name already exists", 409, "role_exists", Some("the role exists already")),
+    ("root user does not exist", 409, "no_root_user", Some("there is no user root")),
     (
         "root user does not have root role",
-        StatusCode::CONFLICT,
+        409,
         "no_root_role",
         Some("the user root does not have the role root"),
     ),
-    ("authentication is not enabled", StatusCode::CONFLICT, "auth_not_enabled", None),
+    ("authentication is not enabled", 409, "auth_not_enabled", None),
     (
         "invalid auth management",
-        StatusCode::BAD_REQUEST,
+        400,
         "invalid_request",
         Some(
             "this is refused for root while authentication is enabled, for built-in roles, and for ranges without a key",
         ),
     ),
-    ("role name is empty", StatusCode::BAD_REQUEST, "invalid_request", None),
-    ("mvcc: database space exceeded", StatusCode::INSUFFICIENT_STORAGE, "no_space", None),
-    ("corrupt cluster", StatusCode::INTERNAL_SERVER_ERROR, "corrupt", None),
-    ("too many requests", StatusCode::TOO_MANY_REQUESTS, "overloaded", None),
-    ("no leader", StatusCode::SERVICE_UNAVAILABLE, "unavailable", None),
-    ("server stopped", StatusCode::SERVICE_UNAVAILABLE, "unavailable", None),
+    ("role name is empty", 400, "invalid_request", None),
+    ("mvcc: database space exceeded", 507, "no_space", None),
+    ("corrupt cluster", 500, "corrupt", None),
+    ("too many requests", 429, "overloaded", None),
+    ("no leader", 503, "unavailable", None),
+    ("server stopped", 503, "unavailable", None),
     // Of releases without users and roles, and of nodes that do not serve these calls.
-    ("Not Found", StatusCode::NOT_FOUND, "not_served", Some(NOT_SERVED)),
-    ("not supported", StatusCode::NOT_FOUND, "not_served", Some(NOT_SERVED)),
+    ("Not Found", 404, "not_served", Some(NOT_SERVED)),
+    ("not supported", 404, "not_served", Some(NOT_SERVED)),
 ];
 
 const NOT_SERVED: &str = "this node does not know users and roles";
@@ -118,21 +97,19 @@ const CALLERS_FAULT: [i32; 3] = [3, 9, 11];
 /// Reads an error; `None` if the body holds none.
 ///
 /// `changes` tells whether the call changes something: a time-out then leaves open what happened.
-pub(crate) fn read(body: &[u8], changes: bool) -> Option<(StatusCode, ErrorParts)> {
+pub(crate) fn read(body: &[u8], changes: bool) -> Option<(u16, ErrorParts)> {
     let EtcdErrorBody { code, message } = serde_json::from_slice(body).ok()?;
     let said = message.strip_prefix(PREFIX).unwrap_or(&message);
     let (status, code, message) = match KNOWN.iter().find(|(known, ..)| *known == said) {
         Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(said)),
-        None if code == UNIMPLEMENTED => (StatusCode::NOT_FOUND, "not_served", NOT_SERVED),
-        None if CALLERS_FAULT.contains(&code) => (StatusCode::BAD_REQUEST, "invalid_request", said),
-        None if code == RESOURCE_EXHAUSTED && said.contains(REFUSED) => {
-            (StatusCode::TOO_MANY_REQUESTS, "overloaded", said)
-        }
-        None if code == RESOURCE_EXHAUSTED => (StatusCode::PAYLOAD_TOO_LARGE, "too_large", said),
+        None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
+        None if CALLERS_FAULT.contains(&code) => (400, "invalid_request", said),
+        None if code == RESOURCE_EXHAUSTED && said.contains(REFUSED) => (429, "overloaded", said),
+        None if code == RESOURCE_EXHAUSTED => (413, "too_large", said),
         None if [DEADLINE_EXCEEDED, UNAVAILABLE].contains(&code) => {
-            (StatusCode::GATEWAY_TIMEOUT, if changes { "outcome_unknown" } else { "timeout" }, said)
+            (504, if changes { "outcome_unknown" } else { "timeout" }, said)
         }
-        None => (StatusCode::INTERNAL_SERVER_ERROR, "internal", said),
+        None => (500, "internal", said),
     };
     Some((status, ErrorParts { code: code.to_owned(), message: message.to_owned(), details: Map::new() }))
 }
@@ -168,7 +145,7 @@ mod tests {
         ] {
             let body = serde_json::json!({ "error": message, "code": code, "message": message });
             let (status, parts) = read(body.to_string().as_bytes(), changes).unwrap();
-            assert_eq!((status.as_u16(), parts.code.as_str()), expected, "{message}");
+            assert_eq!((status, parts.code.as_str()), expected, "{message}");
         }
         assert!(read(b"<html>", true).is_none());
     }

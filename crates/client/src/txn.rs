@@ -5,38 +5,30 @@
 
 use bytes::Bytes;
 use reqwest::Method;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Effect};
 use crate::error::strange;
-use crate::item::{ItemBody, decode_items, insert_shorter};
+use crate::item::{ItemBody, decode_items, insert_shorter, without_defaults};
 use crate::kv::{keyed_call, new_idempotency_key};
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// How what a key has relates to what is compared with it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Relation {
     /// It is the same.
+    #[serde(rename = "=")]
     Equal,
     /// It is not the same.
+    #[serde(rename = "!=")]
     NotEqual,
     /// It is greater.
+    #[serde(rename = ">")]
     Greater,
     /// It is less.
+    #[serde(rename = "<")]
     Less,
-}
-
-impl Relation {
-    /// The sign that stands for it: `=`, `!=`, `>` or `<`.
-    fn sign(self) -> &'static str {
-        match self {
-            Self::Equal => "=",
-            Self::NotEqual => "!=",
-            Self::Greater => ">",
-            Self::Less => "<",
-        }
-    }
 }
 
 /// The property of a key that is compared, and the operand.
@@ -52,18 +44,6 @@ pub enum Target {
     ModRevision(i64),
     /// Its lease; 0 if it has none or does not exist.
     Lease(i64),
-}
-
-impl Target {
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Value(_) => "value",
-            Self::Version(_) => "version",
-            Self::CreateRevision(_) => "create_revision",
-            Self::ModRevision(_) => "mod_revision",
-            Self::Lease(_) => "lease",
-        }
-    }
 }
 
 /// A condition that must hold of every key of a range.
@@ -94,18 +74,18 @@ impl Compare {
     }
 
     fn json(&self) -> Value {
-        let mut object = Map::new();
+        let (target, number) = match self.target {
+            Target::Value(_) => ("value", None),
+            Target::Version(number) => ("version", Some(number)),
+            Target::CreateRevision(number) => ("create_revision", Some(number)),
+            Target::ModRevision(number) => ("mod_revision", Some(number)),
+            Target::Lease(number) => ("lease", Some(number)),
+        };
+        let mut object =
+            without_defaults(json!({ "target": target, "relation": self.relation, "number": number }));
         self.range.add_to_json(&mut object);
-        object.insert("target".to_owned(), self.target.name().into());
-        object.insert("relation".to_owned(), self.relation.sign().into());
-        match &self.target {
-            Target::Value(value) => insert_shorter(&mut object, "value", value),
-            Target::Version(number)
-            | Target::CreateRevision(number)
-            | Target::ModRevision(number)
-            | Target::Lease(number) => {
-                object.insert("number".to_owned(), (*number).into());
-            }
+        if let Target::Value(value) = &self.target {
+            insert_shorter(&mut object, "value", value);
         }
         object.into()
     }
@@ -146,7 +126,8 @@ pub struct Get {
 }
 
 /// By what items are sorted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum SortBy {
     /// The key.
     Key,
@@ -158,18 +139,6 @@ pub enum SortBy {
     ModRevision,
     /// The value.
     Value,
-}
-
-impl SortBy {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Key => "key",
-            Self::Version => "version",
-            Self::CreateRevision => "create_revision",
-            Self::ModRevision => "mod_revision",
-            Self::Value => "value",
-        }
-    }
 }
 
 /// One step of a transaction.
@@ -216,42 +185,34 @@ impl Operation {
     }
 
     pub(crate) fn json(&self) -> Value {
-        let mut object = Map::new();
-        let name = match self {
-            Self::Put(put) => {
-                insert_shorter(&mut object, "key", &put.key);
-                match &put.value {
-                    Some(value) => insert_shorter(&mut object, "value", value),
-                    None => flag(&mut object, "keep_value", true),
+        match self {
+            Self::Put(Put { key, value, lease, keep_lease, previous }) => {
+                let mut put = without_defaults(json!({
+                    "keep_value": value.is_none(), "lease": lease, "keep_lease": keep_lease,
+                    "previous": previous
+                }));
+                insert_shorter(&mut put, "key", key);
+                if let Some(value) = value {
+                    insert_shorter(&mut put, "value", value);
                 }
-                object.extend(put.lease.map(|lease| ("lease".to_owned(), lease.into())));
-                flag(&mut object, "keep_lease", put.keep_lease);
-                flag(&mut object, "previous", put.previous);
-                "put"
+                json!({ "put": put })
             }
             Self::Delete { range, previous } => {
-                range.add_to_json(&mut object);
-                flag(&mut object, "previous", *previous);
-                "delete"
+                let mut delete = without_defaults(json!({ "previous": previous }));
+                range.add_to_json(&mut delete);
+                json!({ "delete": delete })
             }
-            Self::Get(get) => {
-                get.range.add_to_json(&mut object);
-                object.extend(get.limit.map(|limit| ("limit".to_owned(), limit.into())));
-                object.extend(get.revision.map(|revision| ("revision".to_owned(), revision.into())));
-                flag(&mut object, "keys_only", get.keys_only);
-                flag(&mut object, "count_only", get.count_only);
-                object.extend(get.sort_by.map(|by| ("sort_by".to_owned(), by.name().into())));
-                flag(&mut object, "descending", get.descending);
-                "get"
+            Self::Get(Get { range, limit, revision, keys_only, count_only, sort_by, descending }) => {
+                let mut get = without_defaults(json!({
+                    "limit": limit, "revision": revision, "keys_only": keys_only, "count_only": count_only,
+                    "sort_by": sort_by, "descending": descending
+                }));
+                range.add_to_json(&mut get);
+                json!({ "get": get })
             }
-            Self::Txn(txn) => return Map::from_iter([("txn".to_owned(), txn.json())]).into(),
-        };
-        Map::from_iter([(name.to_owned(), object.into())]).into()
+            Self::Txn(txn) => json!({ "txn": txn.json() }),
+        }
     }
-}
-
-fn flag(object: &mut Map<String, Value>, name: &str, on: bool) {
-    object.extend(on.then(|| (name.to_owned(), true.into())));
 }
 
 /// A transaction: if every comparison holds, `then` is carried out, else
@@ -292,14 +253,10 @@ impl Txn {
 
     /// The document that the API takes.
     fn json(&self) -> Value {
-        let mut object = Map::new();
-        let mut list = |name: &str, items: Vec<Value>| {
-            object.extend((!items.is_empty()).then(|| (name.to_owned(), items.into())));
-        };
-        list("compare", self.compares.iter().map(Compare::json).collect());
-        list("then", self.then.iter().map(Operation::json).collect());
-        list("else", self.otherwise.iter().map(Operation::json).collect());
-        object.into()
+        let compares: Value = self.compares.iter().map(Compare::json).collect();
+        let list = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Value>();
+        let (then, otherwise) = (list(&self.then), list(&self.otherwise));
+        without_defaults(json!({ "compare": compares, "then": then, "else": otherwise })).into()
     }
 
     fn only_reads(&self) -> bool {
