@@ -10,16 +10,18 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::call::{Call, Effect, Settled};
+use crate::call::{Call, Effect};
 use crate::credentials::Field;
 use crate::error::strange;
+use crate::item::Base64;
 use crate::{Client, Error, Range};
 
 /// The least key there can be, and as the end of a range: no end.
 const LEAST: &[u8] = &[0];
 
-/// The things that may be done with keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A kind of access to keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
 pub enum Right {
     /// To read them.
     Read,
@@ -101,28 +103,14 @@ struct RightsBody {
 #[serde(default)]
 struct GrantBody {
     #[serde(rename = "permType")]
-    right: Option<String>,
-    key: String,
-    range_end: String,
+    right: Option<Right>,
+    key: Base64,
+    range_end: Base64,
 }
 
-impl GrantBody {
-    fn decode(&self, endpoint: &str) -> Result<Grant, Error> {
-        let right = match self.right.as_deref() {
-            None | Some("READ") => Right::Read,
-            Some("WRITE") => Right::Write,
-            Some("READWRITE") => Right::ReadWrite,
-            Some(other) => {
-                return Err(strange(endpoint, format!("a right of the kind {other:?} is unknown")));
-            }
-        };
-        let bytes = |text: &str| {
-            STANDARD
-                .decode(text)
-                .map(Bytes::from)
-                .map_err(|error| strange(endpoint, format!("undecodable Base64: {error}")))
-        };
-        Ok(Grant { right, keys: keys_between(bytes(&self.key)?, bytes(&self.range_end)?) })
+impl From<GrantBody> for Grant {
+    fn from(body: GrantBody) -> Self {
+        Self { right: body.right.unwrap_or(Right::Read), keys: keys_between(body.key.0, body.range_end.0) }
     }
 }
 
@@ -326,7 +314,7 @@ impl Client {
         named("role", role)?;
         let answer = self.execute(&call("role/get", Effect::Read, &json!({ "role": role }))).await?;
         let RightsBody { perm } = answer.json()?;
-        perm.iter().map(|grant| grant.decode(&answer.endpoint)).collect()
+        Ok(perm.into_iter().map(Grant::from).collect())
     }
 
     /// Adds a role, which has no rights yet.
@@ -381,9 +369,7 @@ impl Client {
 
     /// The same, when the second time is refused with `already`.
     async fn make_so(&self, path: &str, body: &Value, already: &str) -> Result<(), Error> {
-        match self.settle(&call(path, Effect::RepeatableWrite, body), already).await? {
-            Settled::Done(_) | Settled::Already { .. } => Ok(()),
-        }
+        self.settle(&call(path, Effect::RepeatableWrite, body), already).await.map(drop)
     }
 }
 

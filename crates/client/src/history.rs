@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::call::Call;
 use crate::credentials::Field;
-use crate::item::decode_bytes;
+use crate::item::{Base64, either};
 use crate::kv::path_of_key;
 use crate::{Client, Consistency, Error, Item, NodeStatus};
 
@@ -74,15 +74,10 @@ impl Client {
         let key = key.as_ref();
         let call = Call::read(path_of_key("/v1/history", key)?).parameter("before", options.before);
         let call = call.parameter("limit", options.limit).flag("keys_only", options.keys_only);
-        let answer = self.execute(&options.consistency.add_to(call)).await?;
-        let body: HistoryBody = answer.json()?;
-        let versions = body.versions.into_iter().map(|version| version.decode(key, &answer.endpoint));
-        Ok(History {
-            revision: body.revision,
-            compacted_revision: body.compacted_revision,
-            versions: versions.collect::<Result<_, _>>()?,
-            more: body.more,
-        })
+        let HistoryBody { revision, compacted_revision, versions, more } =
+            self.execute(&options.consistency.add_to(call)).await?.json()?;
+        let versions = versions.into_iter().map(|version| version.of_key(key)).collect();
+        Ok(History { revision, compacted_revision, versions, more })
     }
 
     /// The last revision that the cluster had by `time_ms`, in milliseconds of Unix time.
@@ -183,7 +178,7 @@ struct VersionBody {
     #[serde(rename = "type")]
     kind: Kind,
     value: Option<String>,
-    value_base64: Option<String>,
+    value_base64: Option<Base64>,
     create_revision: Option<i64>,
     version: Option<i64>,
     lease: Option<i64>,
@@ -191,19 +186,19 @@ struct VersionBody {
 }
 
 impl VersionBody {
-    fn decode(self, key: &[u8], endpoint: &str) -> Result<KeyVersion, Error> {
+    fn of_key(self, key: &[u8]) -> KeyVersion {
         let item = match self.kind {
             Kind::Delete => None,
             Kind::Put => Some(Item {
                 key: Bytes::copy_from_slice(key),
-                value: decode_bytes(self.value, self.value_base64, endpoint)?,
+                value: either(self.value, self.value_base64),
                 create_revision: self.create_revision.unwrap_or(self.revision),
                 mod_revision: self.revision,
                 version: self.version.unwrap_or(1),
                 lease: self.lease,
             }),
         };
-        Ok(KeyVersion { revision: self.revision, item, time_ms: self.time_ms })
+        KeyVersion { revision: self.revision, item, time_ms: self.time_ms }
     }
 }
 

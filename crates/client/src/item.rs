@@ -6,14 +6,15 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
-use crate::Error;
-use crate::error::strange;
+const NO_KEY: &str = "an item of the answer has no key";
 
 /// A key as an answer shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "ItemBody")]
 pub struct Item {
     /// The key.
     pub key: Bytes,
@@ -31,65 +32,57 @@ pub struct Item {
 
 /// An item of a JSON answer.
 #[derive(Debug, Deserialize)]
-pub(crate) struct ItemBody {
+struct ItemBody {
     key: Option<String>,
-    key_base64: Option<String>,
+    key_base64: Option<Base64>,
     value: Option<String>,
-    value_base64: Option<String>,
+    value_base64: Option<Base64>,
     create_revision: i64,
     mod_revision: i64,
     version: i64,
     lease: Option<i64>,
 }
 
-impl ItemBody {
-    /// # Errors
-    /// `Protocol`, blaming `endpoint`, if it is no item.
-    pub(crate) fn decode(self, endpoint: &str) -> Result<Item, Error> {
-        Ok(Item {
-            key: KeyBody { key: self.key, key_base64: self.key_base64 }.decode(endpoint)?,
-            value: decode_bytes(self.value, self.value_base64, endpoint)?,
-            create_revision: self.create_revision,
-            mod_revision: self.mod_revision,
-            version: self.version,
-            lease: self.lease,
-        })
-    }
-}
+impl TryFrom<ItemBody> for Item {
+    type Error = &'static str;
 
-/// Decodes all items of a list.
-pub(crate) fn decode_items(items: Vec<ItemBody>, endpoint: &str) -> Result<Vec<Item>, Error> {
-    items.into_iter().map(|item| item.decode(endpoint)).collect()
+    fn try_from(body: ItemBody) -> Result<Self, Self::Error> {
+        let ItemBody { create_revision, mod_revision, version, lease, .. } = body;
+        let key = either(body.key, body.key_base64).ok_or(NO_KEY)?;
+        let value = either(body.value, body.value_base64);
+        Ok(Self { key, value, create_revision, mod_revision, version, lease })
+    }
 }
 
 /// The key of a JSON answer.
 #[derive(Debug, Deserialize)]
 pub(crate) struct KeyBody {
     key: Option<String>,
-    key_base64: Option<String>,
+    key_base64: Option<Base64>,
 }
 
 impl KeyBody {
-    pub(crate) fn decode(self, endpoint: &str) -> Result<Bytes, Error> {
-        decode_bytes(self.key, self.key_base64, endpoint)?
-            .ok_or_else(|| strange(endpoint, "an item of the answer has no key"))
+    /// Reads the key of an object.
+    pub(crate) fn read<'de, D: Deserializer<'de>>(source: D) -> Result<Bytes, D::Error> {
+        let Self { key, key_base64 } = Self::deserialize(source)?;
+        either(key, key_base64).ok_or_else(|| D::Error::custom(NO_KEY))
+    }
+}
+
+/// Bytes that stand in Base64.
+#[derive(Debug, Default)]
+pub(crate) struct Base64(pub(crate) Bytes);
+
+impl<'de> Deserialize<'de> for Base64 {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(source)?);
+        Ok(Self(bytes.map_err(|error| D::Error::custom(format!("undecodable Base64: {error}")))?.into()))
     }
 }
 
 /// The bytes that a field or its form in Base64 holds; `None` if neither is there.
-pub(crate) fn decode_bytes(
-    text: Option<String>,
-    base64: Option<String>,
-    endpoint: &str,
-) -> Result<Option<Bytes>, Error> {
-    match (text, base64) {
-        (Some(text), _) => Ok(Some(Bytes::from(text))),
-        (None, Some(base64)) => STANDARD
-            .decode(base64)
-            .map(|bytes| Some(bytes.into()))
-            .map_err(|error| strange(endpoint, format!("undecodable Base64: {error}"))),
-        (None, None) => Ok(None),
-    }
+pub(crate) fn either(text: Option<String>, base64: Option<Base64>) -> Option<Bytes> {
+    text.map(Bytes::from).or(base64.map(|base64| base64.0))
 }
 
 /// The fields of a request but for those that are null, false or an empty list: nodes take them to be so.

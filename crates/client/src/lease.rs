@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use reqwest::Method;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
 use crate::call::{Call, Effect, Settled};
@@ -25,7 +25,7 @@ pub struct Lease {
 }
 
 /// The known facts about a lease.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct LeaseStatus {
     /// The store's revision.
     pub revision: i64,
@@ -36,6 +36,7 @@ pub struct LeaseStatus {
     /// Seconds that a renewal gives.
     pub granted_ttl: i64,
     /// The keys that are attached to it, if they were asked for.
+    #[serde(default, deserialize_with = "read_keys")]
     pub keys: Option<Vec<Bytes>>,
 }
 
@@ -104,12 +105,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `lease_not_found` if it has ended.
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
-        let answer = self.execute(&Call::read(format!("/v1/leases/{id}")).flag("keys", keys)).await?;
-        let body: StatusBody = answer.json()?;
-        let decode = |keys: Vec<KeyBody>| keys.into_iter().map(|key| key.decode(&answer.endpoint)).collect();
-        let keys = body.keys.map(decode).transpose()?;
-        let StatusBody { revision, id, ttl, granted_ttl, .. } = body;
-        Ok(LeaseStatus { revision, id, ttl, granted_ttl, keys })
+        self.execute(&Call::read(format!("/v1/leases/{id}")).flag("keys", keys)).await?.json()
     }
 
     /// The ids of all leases.
@@ -118,13 +114,12 @@ impl Client {
     }
 }
 
-#[derive(Debug, Deserialize)]
-struct StatusBody {
-    revision: i64,
-    id: i64,
-    ttl: i64,
-    granted_ttl: i64,
-    keys: Option<Vec<KeyBody>>,
+/// Reads a list of objects, of which each has a key.
+fn read_keys<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Bytes>>, D::Error> {
+    #[derive(Deserialize)]
+    struct Key(#[serde(deserialize_with = "KeyBody::read")] Bytes);
+
+    Ok(Option::<Vec<Key>>::deserialize(source)?.map(|keys| keys.into_iter().map(|key| key.0).collect()))
 }
 
 #[cfg(test)]

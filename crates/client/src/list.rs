@@ -6,7 +6,6 @@ use serde::Deserialize;
 
 use crate::call::Call;
 use crate::error::{DAMAGED, strange};
-use crate::item::{ItemBody, decode_items};
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// Keys that a scan with a limit asks for at once, well below what a node allows.
@@ -29,13 +28,14 @@ pub struct ListOptions {
 }
 
 /// A part of a listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Page {
     /// The revision that this and every later page of the listing reflects.
     pub revision: i64,
     /// The keys, in byte order.
     pub items: Vec<Item>,
     /// True if keys are left after this page.
+    #[serde(default)]
     pub more: bool,
     /// The place where the next page begins, if there is one.
     pub cursor: Option<String>,
@@ -57,10 +57,7 @@ impl Client {
     /// `Api` with code `compacted` if the listing's revision has been compacted.
     pub async fn list(&self, options: &ListOptions, cursor: Option<&str>) -> Result<Page, Error> {
         let call = listing(options).parameter("limit", options.limit).flag("keys_only", options.keys_only);
-        let answer = self.execute(&call.parameter("cursor", cursor)).await?;
-        let page: PageBody = answer.json()?;
-        let items = decode_items(page.items, &answer.endpoint)?;
-        Ok(Page { revision: page.revision, items, more: page.more, cursor: page.cursor })
+        self.execute(&call.parameter("cursor", cursor)).await?.json()
     }
 
     /// The number of keys in the range.
@@ -163,15 +160,6 @@ impl Scan {
     pub fn more(&self) -> bool {
         self.more || !self.waiting.is_empty()
     }
-}
-
-#[derive(Debug, Deserialize)]
-struct PageBody {
-    revision: i64,
-    items: Vec<ItemBody>,
-    #[serde(default)]
-    more: bool,
-    cursor: Option<String>,
 }
 
 #[cfg(test)]

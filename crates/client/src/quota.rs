@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::call::{Call, Effect};
 use crate::credentials::Field;
-use crate::item::decode_bytes;
+use crate::item::{Base64, either};
 use crate::query::encode;
 use crate::{Client, Error};
 
@@ -27,21 +27,18 @@ pub struct Quota {
 #[derive(Debug, Deserialize)]
 struct QuotaBody {
     prefix: Option<String>,
-    prefix_base64: Option<String>,
+    prefix_base64: Option<Base64>,
     limit_bytes: u64,
     used_bytes: u64,
     next_key: Option<String>,
-    next_key_base64: Option<String>,
+    next_key_base64: Option<Base64>,
 }
 
-impl QuotaBody {
-    fn decode(self, endpoint: &str) -> Result<Quota, Error> {
-        Ok(Quota {
-            prefix: decode_bytes(self.prefix, self.prefix_base64, endpoint)?.unwrap_or_default(),
-            limit_bytes: self.limit_bytes,
-            used_bytes: self.used_bytes,
-            next_key: decode_bytes(self.next_key, self.next_key_base64, endpoint)?,
-        })
+impl From<QuotaBody> for Quota {
+    fn from(body: QuotaBody) -> Self {
+        let prefix = either(body.prefix, body.prefix_base64).unwrap_or_default();
+        let next_key = either(body.next_key, body.next_key_base64);
+        Self { prefix, limit_bytes: body.limit_bytes, used_bytes: body.used_bytes, next_key }
     }
 }
 
@@ -63,9 +60,9 @@ struct RemovedBody {
 impl Client {
     /// The quotas whose keys the caller may read, in the order of their prefixes.
     pub async fn quotas(&self) -> Result<Vec<Quota>, Error> {
-        let answer = self.execute(&Call::read("/v1/quotas").of_field(Field::Oversight)).await?;
-        let AllBody { quotas } = answer.json()?;
-        quotas.into_iter().map(|quota| quota.decode(&answer.endpoint)).collect()
+        let AllBody { quotas } =
+            self.execute(&Call::read("/v1/quotas").of_field(Field::Oversight)).await?.json()?;
+        Ok(quotas.into_iter().map(Quota::from).collect())
     }
 
     /// Lets the keys that begin with `prefix` take `limit_bytes` together, each with its newest value.
@@ -74,8 +71,7 @@ impl Client {
         // Twice does no more than once.
         let call = Call::new(Method::PUT, path(prefix.as_ref())?, Effect::RepeatableWrite);
         let call = call.json(&json!({ "limit_bytes": limit_bytes })).of_field(Field::Management);
-        let answer = self.execute(&call).await?;
-        answer.json::<OneBody>()?.quota.decode(&answer.endpoint)
+        Ok(self.execute(&call).await?.json::<OneBody>()?.quota.into())
     }
 
     /// Removes the quota that exactly `prefix` has; answers whether there was one.

@@ -8,9 +8,9 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::call::{Answer, Call, Effect};
+use crate::call::{Call, Effect};
 use crate::error::strange;
-use crate::item::{ItemBody, decode_items, insert_shorter, without_defaults};
+use crate::item::{insert_shorter, without_defaults};
 use crate::kv::{keyed_call, new_idempotency_key};
 use crate::{Client, Consistency, Error, Item, Range};
 
@@ -275,19 +275,22 @@ pub struct TxnOptions {
 }
 
 /// The answer to a transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct TxnAnswer {
     /// The store's revision after it.
     pub revision: i64,
     /// True if everything held, so that `then` was carried out.
     pub succeeded: bool,
     /// The results of the operations, in their order.
+    #[serde(default)]
     pub results: Vec<OperationResult>,
+    #[serde(skip)]
     document: Bytes,
 }
 
 /// The result of one operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum OperationResult {
     /// A key was set.
     Put {
@@ -303,6 +306,7 @@ pub enum OperationResult {
         /// How many.
         deleted: u64,
         /// The items as they were before, if they were asked for.
+        #[serde(default)]
         previous: Vec<Item>,
     },
     /// Keys were read.
@@ -310,10 +314,12 @@ pub enum OperationResult {
         /// The store's revision.
         revision: i64,
         /// The items.
+        #[serde(default)]
         items: Vec<Item>,
         /// How many keys there are, whatever the limit.
         count: u64,
         /// True if keys are left beyond the limit.
+        #[serde(default)]
         more: bool,
     },
     /// A transaction within was carried out.
@@ -321,6 +327,7 @@ pub enum OperationResult {
         /// True if everything in it held.
         succeeded: bool,
         /// The results of its operations.
+        #[serde(default)]
         results: Vec<OperationResult>,
     },
 }
@@ -360,74 +367,13 @@ impl Client {
 
     async fn carry_out(&self, call: Call) -> Result<TxnAnswer, Error> {
         let answer = self.execute(&call).await?;
-        let AnswerBody { revision, succeeded, results } = answer.json()?;
-        let results = decode_results(results, &answer)?;
-        Ok(TxnAnswer { revision, succeeded, results, document: answer.body })
+        Ok(TxnAnswer { document: answer.body.clone(), ..answer.json()? })
     }
 }
 
 fn txn_call(options: &TxnOptions) -> Result<Call, Error> {
     let call = keyed_call(Method::POST, "/v1/txn".to_owned(), options.idempotency_key.as_deref())?;
     Ok(options.consistency.add_to(call))
-}
-
-#[derive(Debug, Deserialize)]
-struct AnswerBody {
-    revision: i64,
-    succeeded: bool,
-    #[serde(default)]
-    results: Vec<ResultBody>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum ResultBody {
-    Put {
-        revision: i64,
-        previous: Option<ItemBody>,
-    },
-    Delete {
-        revision: i64,
-        deleted: u64,
-        #[serde(default)]
-        previous: Vec<ItemBody>,
-    },
-    Get {
-        revision: i64,
-        #[serde(default)]
-        items: Vec<ItemBody>,
-        count: u64,
-        #[serde(default)]
-        more: bool,
-    },
-    Txn {
-        succeeded: bool,
-        #[serde(default)]
-        results: Vec<ResultBody>,
-    },
-}
-
-fn decode_results(results: Vec<ResultBody>, answer: &Answer) -> Result<Vec<OperationResult>, Error> {
-    results.into_iter().map(|result| decode_result(result, answer)).collect()
-}
-
-fn decode_result(result: ResultBody, answer: &Answer) -> Result<OperationResult, Error> {
-    let endpoint = &answer.endpoint;
-    Ok(match result {
-        ResultBody::Put { revision, previous } => {
-            let previous = previous.map(|item| item.decode(endpoint)).transpose()?;
-            OperationResult::Put { revision, previous }
-        }
-        ResultBody::Delete { revision, deleted, previous } => {
-            OperationResult::Delete { revision, deleted, previous: decode_items(previous, endpoint)? }
-        }
-        ResultBody::Get { revision, items, count, more } => {
-            OperationResult::Get { revision, items: decode_items(items, endpoint)?, count, more }
-        }
-        ResultBody::Txn { succeeded, results } => {
-            OperationResult::Txn { succeeded, results: decode_results(results, answer)? }
-        }
-    })
 }
 
 impl TxnAnswer {

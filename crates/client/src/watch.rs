@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::call::{Call, FIRST_PAUSE, LONGEST_PAUSE, Stream};
 use crate::error::{ErrorBody, strange};
-use crate::item::{ItemBody, KeyBody};
+use crate::item::KeyBody;
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
 
@@ -50,11 +50,13 @@ pub enum EventKind {
 }
 
 /// A change of a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
 pub enum Event {
     /// It was set.
     Put {
         /// The item as it is since.
+        #[serde(flatten)]
         item: Item,
         /// The item as it was before, if asked for, and if it existed and is still known.
         previous: Option<Item>,
@@ -62,6 +64,7 @@ pub enum Event {
     /// It was removed.
     Delete {
         /// The key.
+        #[serde(flatten, deserialize_with = "KeyBody::read")]
         key: Bytes,
         /// The item as it was before, if asked for and still known.
         previous: Option<Item>,
@@ -314,7 +317,6 @@ impl Watch {
         if revision <= passed {
             return Ok(None);
         }
-        let events = events.into_iter().map(|event| event.decode(endpoint)).collect::<Result<_, _>>()?;
         self.passed = Some(revision);
         Ok(Some(WatchMessage::Change { revision, events }))
     }
@@ -379,36 +381,7 @@ struct RevisionBody {
 #[derive(Debug, Deserialize)]
 struct ChangeBody {
     revision: i64,
-    events: Vec<EventBody>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(tag = "type", rename_all = "lowercase")]
-enum EventBody {
-    Put {
-        #[serde(flatten)]
-        item: ItemBody,
-        previous: Option<ItemBody>,
-    },
-    Delete {
-        #[serde(flatten)]
-        key: KeyBody,
-        previous: Option<ItemBody>,
-    },
-}
-
-impl EventBody {
-    fn decode(self, endpoint: &str) -> Result<Event, Error> {
-        let previous = |item: Option<ItemBody>| item.map(|item| item.decode(endpoint)).transpose();
-        Ok(match self {
-            Self::Put { item, previous: before } => {
-                Event::Put { item: item.decode(endpoint)?, previous: previous(before)? }
-            }
-            Self::Delete { key, previous: before } => {
-                Event::Delete { key: key.decode(endpoint)?, previous: previous(before)? }
-            }
-        })
-    }
+    events: Vec<Event>,
 }
 
 #[cfg(test)]
