@@ -223,7 +223,7 @@ impl ConnectionArgs {
         if let Some(secret) = self.secret.read()?.or_else(|| found_secret(&self.endpoints)) {
             builder = builder.cluster_secret(secret);
         }
-        let tls = self.tls.tls().map_err(|message| Failure::new(Exit::Usage, "invalid_input", message))?;
+        let tls = self.tls.tls().map_err(Failure::usage)?;
         if let Some(tls) = tls {
             builder = builder.tls(tls);
         }
@@ -288,14 +288,12 @@ pub(crate) fn parse_lease_id(text: &str) -> Result<i64, String> {
 
 /// The bytes of a document: a file's, or standard input's for `-`.
 pub(crate) fn read_document(path: &Path, io: &mut Io<'_>) -> Result<Vec<u8>, Failure> {
-    let cannot = |what: String, error: std::io::Error| {
-        Failure::new(Exit::Failed, "input", format!("cannot read {what}: {error}"))
-    };
     if path != Path::new("-") {
-        return std::fs::read(path).map_err(|error| cannot(path.display().to_string(), error));
+        return std::fs::read(path).map_err(|error| Failure::cannot_read(path, error));
     }
     let mut document = Vec::new();
-    io.input.read_to_end(&mut document).map_err(|error| cannot("standard input".to_owned(), error))?;
+    let read = io.input.read_to_end(&mut document);
+    read.map_err(|error| Failure::failed("input", format!("cannot read standard input: {error}")))?;
     Ok(document)
 }
 

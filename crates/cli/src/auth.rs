@@ -153,8 +153,8 @@ async fn enable(new_password: &NewPasswordArgs, args: &ClientArgs, io: &mut Io<'
     if client.auth_status().await?.enabled {
         if new_password.is_given() {
             let message = "authentication is enabled already, and the password of root stays as it is";
-            let failure = Failure::new(Exit::Failed, "auth_enabled", message);
-            return Err(failure.hint("set another one with `kvorum user passwd root`"));
+            return Err(Failure::failed("auth_enabled", message)
+                .hint("set another one with `kvorum user passwd root`"));
         }
         return io.done(args.output, "authentication is enabled already", &json!({ "enabled": true }));
     }

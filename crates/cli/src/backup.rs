@@ -268,7 +268,7 @@ fn verify(files: &[PathBuf], form: Format, io: &mut Io<'_>) -> Result<(), Failur
 }
 
 fn unusable(error: &ReadError) -> Failure {
-    Failure::new(Exit::Failed, UNUSABLE, error.to_string())
+    Failure::failed(UNUSABLE, error.to_string())
 }
 
 /// Ends a command that goes on after a failure, by telling all of them after its output.

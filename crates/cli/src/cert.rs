@@ -185,10 +185,9 @@ pub(crate) fn cert(args: CertArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 
 fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let MakeArgs { nodes, mut clients, out, days, overwrite, output } = args;
-    let usage = |message: String| Failure::new(Exit::Usage, "invalid_input", message);
     if nodes.is_empty() && clients.is_empty() {
         let hint = "name the nodes, as in: kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2";
-        return Err(usage("no certificate is asked for".to_owned()).hint(hint));
+        return Err(Failure::usage("no certificate is asked for").hint(hint));
     }
     let mut store = Store::open(&out)?;
     let is_first = store.is_new();
@@ -198,7 +197,7 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let owners: Vec<_> = nodes.into_iter().chain(clients).collect();
     let mut names = BTreeSet::new();
     if let Some(twice) = owners.iter().find(|owner| !names.insert(&owner.name)) {
-        return Err(usage(format!("{} is named twice, and has one certificate", twice.name)));
+        return Err(Failure::usage(format!("{} is named twice, and has one certificate", twice.name)));
     }
     let signed = store.sign(owners, days, overwrite)?;
     if output.form == Format::Json {

@@ -9,7 +9,7 @@ use kvorum_client::{Client, Error, Member, MemberRole};
 use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Io, Progress, or_dash};
 use replace::ReplaceArgs;
 
@@ -271,19 +271,8 @@ async fn add(
 /// True if the cluster goes on with a change of its members: with this one, or with one that was
 /// left alone and keeps others waiting.
 fn is_under_way(error: &Error) -> bool {
-    match error {
-        Error::Timeout { .. } | Error::OutcomeUnknown { .. } => true,
-        Error::Api { code, .. } => code == "membership_change_in_progress",
-        Error::InvalidInput(_)
-        | Error::ConditionFailed { .. }
-        | Error::Unauthenticated { .. }
-        | Error::PermissionDenied { .. }
-        | Error::Unavailable { .. }
-        | Error::Transport { .. }
-        | Error::BatchStopped { .. }
-        | Error::LeaseLost { .. }
-        | Error::Protocol { .. } => false,
-    }
+    matches!(error, Error::Timeout { .. } | Error::OutcomeUnknown { .. })
+        || error.code() == "membership_change_in_progress"
 }
 
 /// Awaits `adding` while showing on a terminal how far behind the learner at `addr` is.
@@ -363,7 +352,7 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let mut endpoints = client.endpoints();
     let (Some(endpoint), None) = (endpoints.next(), endpoints.next()) else {
         let message = "a cluster is formed by one node; name exactly that one with --endpoints";
-        return Err(Failure::new(Exit::Usage, "invalid_input", message));
+        return Err(Failure::usage(message));
     };
     client.init(&args.voters).await?;
     let voters = args.voters.len().max(1);

@@ -33,12 +33,8 @@ pub struct CompactArgs {
 pub(crate) async fn compact(args: CompactArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let done = args.client.client()?.compact(args.revision, args.physical).await.map_err(|error| {
         let goes_on = matches!(error, Error::Timeout { .. });
-        let failure = Failure::from(error);
-        if goes_on {
-            failure.hint("the space is given back by itself; there is nothing to repeat")
-        } else {
-            failure
-        }
+        let hint = "the space is given back by itself; there is nothing to repeat";
+        Failure::hinted(error, goes_on.then_some(hint))
     })?;
     match args.client.output {
         Format::Json => io.line(&serde_json::to_string(&done).expect("plain fields have a JSON form")),

@@ -111,7 +111,7 @@ fn incomplete(gaps: &[Gap]) -> Failure {
         }
         Value::from(gap)
     });
-    let details = [("left_out".to_owned(), details.collect())];
+    let details = json!({ "left_out": details.collect::<Value>() });
     Failure::new(Exit::ConditionFailed, "damaged", message).with(details).hint(
         "a backup or an archive may have them: `kvorum restore --prefix` puts keys back; single keys between \
          these can be there for `kvorum get`",
@@ -155,9 +155,7 @@ async fn to_output(mut scan: Scan, io: &mut Io<'_>) -> Result<Exported, Failure>
 }
 
 async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<Exported, Failure> {
-    let cannot = |error: io::Error| {
-        Failure::new(Exit::Failed, "output", format!("cannot write {}: {error}", path.display()))
-    };
+    let cannot = |error: io::Error| Failure::cannot_write(path, error);
     let (unfinished, file) = Unfinished::create(path).map_err(cannot)?;
     let mut out = BufWriter::new(file);
     let mut exported = Exported::default();

@@ -1,11 +1,24 @@
 //! How a command fails: its exit code and what it says.
 
+use std::fmt::Display;
 use std::io::{self, Write};
+use std::path::Path;
 
 use kvorum_client::Error;
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
+
+/// The codes by which the cluster says that something is not there.
+const NOT_FOUND: [&str; 7] = [
+    "not_found",
+    "key_not_found",
+    "lease_not_found",
+    "user_not_found",
+    "role_not_found",
+    "role_not_granted",
+    "right_not_granted",
+];
 
 /// The exit codes, which scripts rely on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +83,30 @@ impl Failure {
         }))
     }
 
+    /// A failure with the exit code 1.
+    pub(crate) fn failed(code: &str, message: impl Into<String>) -> Self {
+        Self::new(Exit::Failed, code, message)
+    }
+
+    /// A command line that parses, and makes no sense.
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, "invalid_input", message)
+    }
+
+    pub(crate) fn cannot_read(path: &Path, error: impl Display) -> Self {
+        Self::failed("input", format!("cannot read {}: {error}", path.display()))
+    }
+
+    pub(crate) fn cannot_write(path: &Path, error: impl Display) -> Self {
+        Self::failed("output", format!("cannot write {}: {error}", path.display()))
+    }
+
+    /// The client's error, with `hint` in place of the usual one if there is one.
+    pub(crate) fn hinted(error: Error, hint: Option<impl Into<String>>) -> Self {
+        let failure = Self::from(error);
+        if let Some(hint) = hint { failure.hint(hint) } else { failure }
+    }
+
     /// The same failure, with what to do about it.
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -81,20 +118,19 @@ impl Failure {
 
     /// The same failure, with values that belong to its code.
     #[must_use]
-    pub(crate) fn with(mut self, details: impl IntoIterator<Item = (String, Value)>) -> Self {
+    pub(crate) fn with(mut self, details: Value) -> Self {
         if let Self::Report(report) = &mut self {
-            report.details.extend(details);
+            report.details.extend(fields(details));
         }
         self
     }
 
     /// The same failure of a longer undertaking: how far that has come is told
-    /// after its message, and in its details.
+    /// after its message.
     #[must_use]
-    pub(crate) fn after(mut self, told: &str, details: impl IntoIterator<Item = (String, Value)>) -> Self {
+    pub(crate) fn after(mut self, told: &str) -> Self {
         if let Self::Report(report) = &mut self {
             report.message = format!("{}; {told}", report.message);
-            report.details.extend(details);
         }
         self
     }
@@ -114,14 +150,15 @@ impl Failure {
 
     /// The failure of a write that has the idempotency key `token`.
     pub(crate) fn of_write(error: Error, token: &str) -> Self {
+        let hint =
+            format!("repeat it with --idempotency-key {token}: it then happens once, whatever became of it");
         let is_unknown = matches!(error, Error::OutcomeUnknown { .. });
-        let failure = Self::from(error);
-        if !is_unknown {
-            return failure;
-        }
-        failure.hint(format!(
-            "repeat it with --idempotency-key {token}: it then happens once, whatever became of it"
-        ))
+        Self::hinted(error, is_unknown.then_some(hint))
+    }
+
+    /// Whether it is that of a write which may have happened.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Report(report) if report.code == "outcome_unknown")
     }
 
     /// The process's exit code.
@@ -138,10 +175,8 @@ impl Failure {
         let Report { code, message, hint, details, .. } = report.as_ref();
         match format {
             Format::Json => {
-                let mut error = json!({ "code": code, "message": message, "details": details });
-                if let (Some(hint), Some(error)) = (hint, error.as_object_mut()) {
-                    error.insert("hint".to_owned(), hint.as_str().into());
-                }
+                let mut error = fields(json!({ "code": code, "message": message, "details": details }));
+                error.extend(hint.as_deref().map(|hint| ("hint".to_owned(), hint.into())));
                 writeln!(err, "{}", json!({ "error": error }))
             }
             Format::Text | Format::Table => {
@@ -159,7 +194,7 @@ impl From<io::Error> for Failure {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::Quiet(Exit::BrokenPipe);
         }
-        Self::new(Exit::Failed, "output", format!("cannot write the output: {error}"))
+        Self::failed("output", format!("cannot write the output: {error}"))
     }
 }
 
@@ -167,87 +202,75 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         // Of the part that a batch completed, the command itself tells.
         let error = if let Error::BatchStopped { cause, .. } = error { *cause } else { error };
-        let (exit, hint) = match &error {
-            Error::InvalidInput(_) => (Exit::Usage, None),
-            Error::ConditionFailed { .. } => {
-                (Exit::ConditionFailed, Some("read the key again and decide by its current revision"))
-            }
-            Error::Unavailable { .. } => (
-                Exit::Unavailable,
-                Some(
-                    "see `kvorum status`; a majority of the members must be running, and one of them be asked",
-                ),
-            ),
-            Error::Transport { tls: Some(fault), .. } => (Exit::Unavailable, Some(fault.remedy())),
-            Error::Transport { tls: None, .. } => (
-                Exit::Unavailable,
-                Some(
-                    "is the cluster running? `kvorum local` starts one; name other nodes with --endpoints or KVORUM_ENDPOINTS",
-                ),
-            ),
-            Error::Unauthenticated { code, .. } => (Exit::Failed, Some(who_calls(code))),
-            Error::PermissionDenied { .. } => (
-                Exit::Failed,
-                Some(
-                    "an administrator gives rights with `kvorum role grant` and looks at them with `kvorum auth can`",
-                ),
-            ),
-            Error::Timeout { .. } => (Exit::Unavailable, Some("give it more time with --timeout")),
-            Error::OutcomeUnknown { .. } => (Exit::Unavailable, Some("look before you repeat it")),
-            Error::Api { code, .. } => match code.as_str() {
-                "not_found" | "lease_not_found" | "key_not_found" | "role_not_granted" => {
-                    (Exit::NotFound, None)
-                }
-                "user_not_found" => (Exit::NotFound, Some("`kvorum user list` shows all users")),
-                "role_not_found" => (Exit::NotFound, Some("`kvorum role list` shows all roles")),
-                "right_not_granted" => (
-                    Exit::NotFound,
-                    Some("`kvorum role get` shows its rights; name the keys as it was given them"),
-                ),
-                "user_exists" => (Exit::Failed, Some("`kvorum user passwd` gives it another password")),
-                "no_root_user" | "no_root_role" => (Exit::Failed, Some("`kvorum auth enable` mends that")),
-                "unauthorized" => (
-                    Exit::Failed,
-                    Some(
-                        "pass the cluster's secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or with --token-file the operator-token of the one node that --endpoints names",
-                    ),
-                ),
-                "membership_change_in_progress" => {
-                    (Exit::Failed, Some("wait until it has ended, then repeat"))
-                }
-                "damaged" => (
-                    Exit::Failed,
-                    Some(
-                        "`kvorum status` tells whether another node has it; `kvorum export` keeps all that can be read",
-                    ),
-                ),
-                "idempotency_mismatch" => (Exit::Failed, Some("use a new --idempotency-key for each write")),
-                "answer_lost" => (
-                    Exit::Failed,
-                    Some("it was carried out, only its answer is missing: read the keys, do not repeat it"),
-                ),
-                _ => (Exit::Failed, None),
-            },
-            Error::LeaseLost { .. } => (
-                Exit::LeaseLost,
-                Some("someone else may hold it by now; see `kvorum status`, and give --ttl more time"),
-            ),
-            Error::BatchStopped { .. } | Error::Protocol { .. } => (
-                Exit::Failed,
-                Some(
-                    "check --endpoints: is another service listening there, or is it the node's port for etcd?",
-                ),
-            ),
-        };
-        let mut failure = Self::new(exit, error.code(), error.to_string());
-        if let Some(hint) = hint {
-            failure = failure.hint(hint);
-        }
-        if let Self::Report(report) = &mut failure {
-            report.details = details(error);
-        }
-        failure
+        let (exit, hint) = (exit_of(&error), hint_for(&error).map(str::to_owned));
+        let (code, message) = (error.code().to_owned(), error.to_string());
+        Self::Report(Box::new(Report { exit, code, message, hint, details: details(error) }))
     }
+}
+
+pub(crate) fn exit_of(error: &Error) -> Exit {
+    match error {
+        Error::InvalidInput(_) => Exit::Usage,
+        Error::ConditionFailed { .. } => Exit::ConditionFailed,
+        Error::LeaseLost { .. } => Exit::LeaseLost,
+        Error::Api { code, .. } if NOT_FOUND.contains(&code.as_str()) => Exit::NotFound,
+        Error::Unavailable { .. }
+        | Error::Transport { .. }
+        | Error::Timeout { .. }
+        | Error::OutcomeUnknown { .. } => Exit::Unavailable,
+        Error::Api { .. }
+        | Error::Unauthenticated { .. }
+        | Error::PermissionDenied { .. }
+        | Error::BatchStopped { .. }
+        | Error::Protocol { .. } => Exit::Failed,
+    }
+}
+
+fn hint_for(error: &Error) -> Option<&'static str> {
+    Some(match error {
+        Error::InvalidInput(_) => return None,
+        Error::ConditionFailed { .. } => "read the key again and decide by its current revision",
+        Error::Unavailable { .. } => {
+            "see `kvorum status`; a majority of the members must be running, and one of them be asked"
+        }
+        Error::Transport { tls: Some(fault), .. } => fault.remedy(),
+        Error::Transport { tls: None, .. } => {
+            "is the cluster running? `kvorum local` starts one; name other nodes with --endpoints or KVORUM_ENDPOINTS"
+        }
+        Error::Unauthenticated { code, .. } => who_calls(code),
+        Error::PermissionDenied { .. } => {
+            "an administrator gives rights with `kvorum role grant` and looks at them with `kvorum auth can`"
+        }
+        Error::Timeout { .. } => "give it more time with --timeout",
+        Error::OutcomeUnknown { .. } => "look before you repeat it",
+        Error::Api { code, .. } => hint_for_refusal(code)?,
+        Error::LeaseLost { .. } => {
+            "someone else may hold it by now; see `kvorum status`, and give --ttl more time"
+        }
+        Error::BatchStopped { .. } | Error::Protocol { .. } => {
+            "check --endpoints: is another service listening there, or is it the node's port for etcd?"
+        }
+    })
+}
+
+fn hint_for_refusal(code: &str) -> Option<&'static str> {
+    Some(match code {
+        "user_not_found" => "`kvorum user list` shows all users",
+        "role_not_found" => "`kvorum role list` shows all roles",
+        "right_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
+        "user_exists" => "`kvorum user passwd` gives it another password",
+        "no_root_user" | "no_root_role" => "`kvorum auth enable` mends that",
+        "unauthorized" => {
+            "pass the cluster's secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or with --token-file the operator-token of the one node that --endpoints names"
+        }
+        "membership_change_in_progress" => "wait until it has ended, then repeat",
+        "damaged" => {
+            "`kvorum status` tells whether another node has it; `kvorum export` keeps all that can be read"
+        }
+        "idempotency_mismatch" => "use a new --idempotency-key for each write",
+        "answer_lost" => "it was carried out, only its answer is missing: read the keys, do not repeat it",
+        _ => return None,
+    })
 }
 
 /// The way to be believed.
@@ -266,22 +289,16 @@ fn who_calls(code: &str) -> &'static str {
 }
 
 fn details(error: Error) -> Map<String, Value> {
-    match error {
-        Error::Api { details, .. } | Error::Timeout { details, .. } => details,
-        Error::ConditionFailed { mod_revision, revision, .. } => {
-            let pairs = [("mod_revision", mod_revision), ("revision", revision)];
-            pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
-        }
-        Error::InvalidInput(_)
-        | Error::Unauthenticated { .. }
-        | Error::PermissionDenied { .. }
-        | Error::Unavailable { .. }
-        | Error::Transport { .. }
-        | Error::OutcomeUnknown { .. }
-        | Error::BatchStopped { .. }
-        | Error::LeaseLost { .. }
-        | Error::Protocol { .. } => Map::new(),
+    if let Error::ConditionFailed { mod_revision, revision, .. } = error {
+        return fields(json!({ "mod_revision": mod_revision, "revision": revision }));
     }
+    if let Error::Api { details, .. } | Error::Timeout { details, .. } = error { details } else { Map::new() }
+}
+
+/// The fields of an object that `json!` has made.
+pub(crate) fn fields(object: Value) -> Map<String, Value> {
+    let Value::Object(fields) = object else { unreachable!("it is written as an object") };
+    fields
 }
 
 #[cfg(test)]
@@ -371,7 +388,7 @@ mod tests {
     fn the_endpoint_of_a_failure_is_named_once() {
         let cases = [("m", "error: a:1: m\n"), ("nothing from a:1", "error: nothing from a:1\n")];
         for (said, shown) in cases {
-            let failure = || Failure::new(Exit::Failed, "c", said).at("a:1");
+            let failure = || Failure::failed("c", said).at("a:1");
             let mut text = Vec::new();
             failure().print(&mut text, Format::Text).unwrap();
             assert_eq!(String::from_utf8(text).unwrap(), shown);

@@ -14,10 +14,10 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, Error, Operation};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::{ClientArgs, Format, LONG_TIMEOUT, help};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Io, Progress};
 use lines::LineSource;
 
@@ -97,12 +97,9 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
     if let Some(path) = &args.etcd_snapshot {
         return snapshot::import(&client, path, args.bump_revision, format, io).await;
     }
-    let file = match &args.file {
-        Some(path) if *path != *"-" => Some(File::open(path).map_err(|error| {
-            Failure::new(Exit::Failed, "input", format!("cannot read {}: {error}", path.display()))
-        })?),
-        _ => None,
-    };
+    let path = args.file.filter(|path| *path != *"-");
+    let file =
+        path.map(|path| File::open(&path).map_err(|error| Failure::cannot_read(&path, error))).transpose()?;
     let mut source = LineSource::new(file, args.from_line);
     let imported = run(&client, &mut source, args.from_line - 1, io).await?;
     match format {
@@ -150,16 +147,13 @@ async fn run<S: Source>(
         }
     };
     progress.clear(io);
-    match outcome {
-        Ok(()) => Ok(imported),
-        Err(failure) => Err(stopped(failure, &imported, S::UNIT)),
-    }
+    outcome.map_err(|failure| stopped(failure, &imported, S::UNIT))?;
+    Ok(imported)
 }
 
 fn stopped(failure: Failure, imported: &Imported, unit: &str) -> Failure {
     let next = imported.line + 1;
-    let unknown = matches!(&failure, Failure::Report(report) if report.code == "outcome_unknown");
-    let rest = if unknown { ", and some of what follows may be too" } else { "" };
+    let rest = if failure.is_outcome_unknown() { ", and some of what follows may be too" } else { "" };
     let told =
         format!("the import stopped at {unit} {next}: {} keys before it are imported{rest}", imported.keys);
     let hint = if unit == "line" {
@@ -167,8 +161,7 @@ fn stopped(failure: Failure, imported: &Imported, unit: &str) -> Failure {
     } else {
         "import everything again: keys are only set once more".to_owned()
     };
-    let details = [("imported", imported.keys), ("stopped_at", next)];
-    failure.after(&told, details.map(|(name, number)| (name.to_owned(), Value::from(number)))).hint(hint)
+    failure.after(&told).with(json!({ "imported": imported.keys, "stopped_at": next })).hint(hint)
 }
 
 /// Keys that are sent together.

@@ -175,9 +175,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return Err(Failure::new(Exit::NotFound, "not_found", message));
     };
     if let Some(path) = &args.write_to {
-        std::fs::write(path, &found.value).map_err(|error| {
-            Failure::new(Exit::Failed, "output", format!("cannot write {}: {error}", path.display()))
-        })?;
+        std::fs::write(path, &found.value).map_err(|error| Failure::cannot_write(path, error))?;
     }
     let show_value = args.write_to.is_none();
     match args.client.output {

@@ -18,7 +18,7 @@ use clap::Args;
 use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Io, Progress};
 use crate::signals::StopSignals;
 use fleet::Fleet;
@@ -139,7 +139,7 @@ async fn supervise(fleet: &mut Fleet, stop: &mut StopSignals, io: &mut Io<'_>) -
         // Supervision goes on even if nobody can be told.
         let _ = writeln!(io.err, "{line}");
     }
-    Err(Failure::new(Exit::Failed, "local", "all nodes have ended"))
+    Err(Failure::failed("local", "all nodes have ended"))
 }
 
 /// Says where everything is and what to try.

@@ -193,7 +193,7 @@ impl Patience<'_> {
 }
 
 fn given_up() -> Failure {
-    Failure::new(Exit::Failed, "interrupted", "given up before it was acquired")
+    Failure::failed("interrupted", "given up before it was acquired")
 }
 
 /// Opens a session and acquires something with it; in a session that is lost

@@ -121,7 +121,7 @@ impl LoginArgs {
             (None, None) => return Ok(Login::Nobody),
             (Some(user), Some(token)) if user.is_option == token.is_option => {
                 let message = "both a user and a token file are given, and a call can show one of them only";
-                return Err(Failure::new(Exit::Usage, "invalid_input", message)
+                return Err(Failure::usage(message)
                     .hint("leave out --user or --token-file, or unset KVORUM_USER or KVORUM_TOKEN_FILE"));
             }
             (Some(user), Some(_)) if user.is_option => user,

@@ -10,7 +10,7 @@ use clap::builder::PossibleValue;
 use clap::{Arg, Command};
 
 use crate::args::help;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 pub(crate) const HELP: &str = help!("  kvorum man /usr/local/share/man/man1");
 
@@ -27,7 +27,7 @@ pub(crate) fn man(args: &ManArgs, mut root: Command) -> Result<(), Failure> {
     root.build();
     write_pages(args, &root).map_err(|error| {
         let message = format!("cannot write manual pages to {}: {error}", args.folder.display());
-        Failure::new(Exit::Failed, "output", message)
+        Failure::failed("output", message)
     })
 }
 

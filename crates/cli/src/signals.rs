@@ -2,7 +2,7 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Such a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,9 +32,8 @@ pub(crate) struct StopSignals(Source);
 impl StopSignals {
     pub(crate) fn new() -> Result<Self, Failure> {
         let listen = |kind| {
-            signal(kind).map_err(|error| {
-                Failure::new(Exit::Failed, "signals", format!("cannot listen for signals: {error}"))
-            })
+            signal(kind)
+                .map_err(|error| Failure::failed("signals", format!("cannot listen for signals: {error}")))
         };
         Ok(Self(Source::Process {
             interrupt: listen(SignalKind::interrupt())?,

@@ -121,16 +121,16 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
         let hint = "clients may write to both; see \"Losing a majority\" in docs/operations.md";
-        return Err(Failure::new(Exit::Failed, "superseded", superseded).hint(hint));
+        return Err(Failure::failed("superseded", superseded).hint(hint));
     }
     if overview.leader_id.is_some() {
         if !overview.alarms.is_empty() {
             let hint = "mend what it is for: NOSPACE then ends by itself, others by `kvorum alarm disarm`";
-            return Err(Failure::new(Exit::Failed, "alarm", "an alarm is raised").hint(hint));
+            return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.damage.is_some()) {
             let hint = "nodes mend that themselves if they can; see \"Damaged data\" in docs/operations.md";
-            return Err(Failure::new(Exit::Failed, "damage", "the data of a node is damaged").hint(hint));
+            return Err(Failure::failed("damage", "the data of a node is damaged").hint(hint));
         }
         return Ok(());
     }

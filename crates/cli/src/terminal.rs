@@ -47,7 +47,7 @@ impl Terminal {
                 let asked = terminal.write_all(question.as_bytes());
                 // No key ends the line but the usual one.
                 asked.and_then(|()| read_line(&mut terminal, [0, 0])).map_err(|error| {
-                    Failure::new(Exit::Failed, "input", format!("cannot read from the terminal: {error}"))
+                    Failure::failed("input", format!("cannot read from the terminal: {error}"))
                 })?
             }
             #[cfg(test)]
@@ -74,9 +74,8 @@ impl Terminal {
                 let Ok(mut terminal) = OpenOptions::new().read(true).write(true).open("/dev/tty") else {
                     return Ok(None);
                 };
-                let failed = |why: &str| {
-                    Failure::new(Exit::Failed, "input", format!("cannot read from the terminal: {why}"))
-                };
+                let failed =
+                    |why: &str| Failure::failed("input", format!("cannot read from the terminal: {why}"));
                 match ask_on(&mut terminal, question).map_err(|error| failed(&error.to_string()))? {
                     Reply::Line(line) => {
                         String::from_utf8(line).map(Some).map_err(|_| failed("that is not UTF-8"))

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::args::{ClientArgs, Format, help};
 use crate::auth::ROOT;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::login::NewPasswordArgs;
 use crate::output::Io;
 use crate::role::{described, grant_json, keys_described, print_names};
@@ -140,10 +140,8 @@ pub(crate) async fn user(args: UserArgs, io: &mut Io<'_>) -> Result<(), Failure>
             if name.contains(':') && !no_password {
                 let message =
                     "the name of a user with a password has no colon, for the password begins behind one";
-                let failure = Failure::new(Exit::Usage, "invalid_input", message);
-                return Err(
-                    failure.hint("users of a certificate, such as spiffe://…, are added with --no-password")
-                );
+                return Err(Failure::usage(message)
+                    .hint("users of a certificate, such as spiffe://…, are added with --no-password"));
             }
             let cluster = client.client()?;
             let password = if no_password { None } else { Some(new_password.read(&name, io)?) };
@@ -178,7 +176,7 @@ pub(crate) async fn user(args: UserArgs, io: &mut Io<'_>) -> Result<(), Failure>
                 let message = format!("{name} was added without a password, and can't log in by one");
                 let hint =
                     format!("delete {name} with `kvorum user delete`, and add it again with a password");
-                return Err(Failure::new(Exit::Failed, "no_password", message).hint(hint));
+                return Err(Failure::failed("no_password", message).hint(hint));
             }
             io.done(client.output, &format!("{name} has another password"), &json!({ "user": name }))
         }

@@ -30,13 +30,13 @@ pub(super) struct ConfirmArgs {
 
 pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let ConfirmArgs { cluster, from, key_file, output } = args;
-    let failed = |error| Failure::new(Exit::Failed, UNUSABLE, format!("{error}"));
+    let failed = |error| Failure::failed(UNUSABLE, format!("{error}"));
     let target: Target = open(from, key_file.as_deref())?;
     let clusters = target.clusters().await.map_err(failed)?;
     if !clusters.contains(cluster) {
         let message = format!("{from} has no archive of cluster {cluster}, but of {}", clusters.join(", "));
-        let failure = Failure::new(Exit::NotFound, UNUSABLE, message);
-        return Err(failure.hint("`kvorum backup status` names that of the running cluster"));
+        return Err(Failure::new(Exit::NotFound, UNUSABLE, message)
+            .hint("`kvorum backup status` names that of the running cluster"));
     }
     let others = target.archive(cluster).confirm().await.map_err(failed)?;
     let text = if others.is_empty() {

@@ -15,7 +15,7 @@ use kvorum_client::Error;
 use super::{Stored, UNUSABLE, when};
 use crate::abandoned::remove_abandoned;
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Io, Progress, human_size};
 use crate::signals::StopSignals;
 
@@ -55,7 +55,7 @@ pub(super) async fn create(args: &CreateArgs, io: &mut Io<'_>) -> Result<(), Fai
     let stored = tokio::select! {
         biased;
         _ = stop.next() => {
-            Err(Failure::new(Exit::Failed, "interrupted", "given up before the backup was whole"))
+            Err(Failure::failed("interrupted", "given up before the backup was whole"))
         }
         stored = receive(args, &mut progress, io) => stored,
     };
@@ -137,12 +137,9 @@ fn not_begun(error: Error, consistency: ConsistencyArg) -> Failure {
     };
     // Both may mean that there is no majority.
     let is_unserved = matches!(error, Error::Unavailable { .. } | Error::Timeout { .. });
-    let failure = Failure::from(error);
-    if !is_unserved || consistency == ConsistencyArg::Local {
-        return failure;
-    }
     let without = "without a majority, `--consistency local --endpoints NODE` stores what that node has";
-    failure.hint(format!("{first}; {without}"))
+    let needs_majority = is_unserved && consistency != ConsistencyArg::Local;
+    Failure::hinted(error, needs_majority.then(|| format!("{first}; {without}")))
 }
 
 /// The way on after a backup that has not arrived.
@@ -156,11 +153,7 @@ fn spoiled(endpoint: &str, fault: &Fault) -> Failure {
         Fault::Spoiled(_) => "name another node with --endpoints; `kvorum status` tells how this one is",
     };
     let message = format!("{endpoint} has sent no whole backup: {fault}");
-    Failure::new(Exit::Failed, UNUSABLE, message).hint(hint)
-}
-
-fn cannot_write(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::Failed, "output", format!("cannot write {}: {error}", path.display()))
+    Failure::failed(UNUSABLE, message).hint(hint)
 }
 
 /// Refuses a file in a folder that is not there.
@@ -171,7 +164,7 @@ fn refuse_nowhere(path: &Path) -> Result<(), Failure> {
         None => Ok(()),
         Some(folder) => {
             let message = format!("there is no folder {}", folder.display());
-            Err(Failure::new(Exit::Failed, "output", message).hint("make it first, or name another one"))
+            Err(Failure::failed("output", message).hint("make it first, or name another one"))
         }
     }
 }
@@ -180,8 +173,8 @@ fn refuse_taken(path: &Path, overwrites: bool) -> Result<(), Failure> {
     if overwrites || path.symlink_metadata().is_err() {
         return Ok(());
     }
-    let failure = Failure::new(Exit::Failed, "output", format!("{} is there already", path.display()));
-    Err(failure.hint("replace it with --overwrite, or name another file or a folder"))
+    Err(Failure::failed("output", format!("{} is there already", path.display()))
+        .hint("replace it with --overwrite, or name another file or a folder"))
 }
 
 /// A file that goes unless it becomes a whole one.
@@ -208,20 +201,20 @@ impl Unfinished {
 
     fn write(&mut self, piece: &[u8]) -> Result<(), Failure> {
         self.bytes += piece.len() as u64;
-        self.file.write_all(piece).map_err(|error| cannot_write(&self.part, &error))
+        self.file.write_all(piece).map_err(|error| Failure::cannot_write(&self.part, error))
     }
 
     /// Gives it its name once it is on disk; answers that and its size.
     fn finish(mut self) -> Result<(PathBuf, u64), Failure> {
-        self.file.sync_all().map_err(|error| cannot_write(&self.part, &error))?;
+        self.file.sync_all().map_err(|error| Failure::cannot_write(&self.part, error))?;
         // Another program may have made one meanwhile.
         refuse_taken(&self.path, self.overwrites)?;
-        fs::rename(&self.part, &self.path).map_err(|error| cannot_write(&self.path, &error))?;
+        fs::rename(&self.part, &self.path).map_err(|error| Failure::cannot_write(&self.path, error))?;
         self.is_whole = true;
         let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| cannot_write(folder, &error))?;
+        synced.map_err(|error| Failure::cannot_write(folder, error))?;
         Ok((std::mem::take(&mut self.path), self.bytes))
     }
 }
@@ -236,7 +229,7 @@ impl Drop for Unfinished {
 
 /// Opens a file for this run alone, and empties what another one may have left in it.
 fn open_alone(path: &Path) -> Result<File, Failure> {
-    let failed = |error: io::Error| cannot_write(path, &error);
+    let failed = |error: io::Error| Failure::cannot_write(path, error);
     for _ in 0..ATTEMPTS {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(MODE);
@@ -244,8 +237,8 @@ fn open_alone(path: &Path) -> Result<File, Failure> {
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => {
                 let message = format!("{} is being written by another run", path.display());
-                let failure = Failure::new(Exit::Failed, "output", message);
-                return Err(failure.hint("wait until that has ended, or name another file"));
+                return Err(Failure::failed("output", message)
+                    .hint("wait until that has ended, or name another file"));
             }
             // Some file systems know no locks.
             Ok(()) | Err(TryLockError::Error(_)) => {}

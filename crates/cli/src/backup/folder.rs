@@ -12,7 +12,7 @@ use serde_json::json;
 use super::create::{EXTENSION, PART};
 use super::{COLUMNS, Stored, end, unusable, when};
 use crate::args::Format;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::Io;
 
 /// The backups that are to be kept.
@@ -55,9 +55,7 @@ impl Found {
     /// Looks at all files that begin as backups do, or are called so. A file that is still being written
     /// is none, and links would count a backup twice.
     fn in_folder(folder: &Path) -> Result<Self, Failure> {
-        let cannot = |error: io::Error| {
-            Failure::new(Exit::Failed, "input", format!("cannot read {}: {error}", folder.display()))
-        };
+        let cannot = |error: io::Error| Failure::cannot_read(folder, error);
         let mut found = Self { readable: Vec::new(), others: Vec::new() };
         for entry in fs::read_dir(folder).map_err(cannot)? {
             let entry = entry.map_err(cannot)?;
@@ -134,7 +132,7 @@ pub(super) fn prune(
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => {
                 let message = format!("cannot remove {}: {error}", path.display());
-                failures.push(Failure::new(Exit::Failed, "output", message));
+                failures.push(Failure::failed("output", message));
             }
         }
     }

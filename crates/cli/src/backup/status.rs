@@ -57,11 +57,8 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
 /// The failure to hear of a node, with the way around it where none is there.
 fn untold(error: Error) -> Failure {
     let is_alone = matches!(error, Error::Transport { tls: None, .. });
-    let failure = Failure::from(error);
-    if !is_alone {
-        return failure;
-    }
-    failure.hint("name other nodes with --endpoints; if none is left, --from TARGET reads the archive itself")
+    let hint = "name other nodes with --endpoints; if none is left, --from TARGET reads the archive itself";
+    Failure::hinted(error, is_alone.then_some(hint))
 }
 
 /// Prints what is known of each cluster.
@@ -137,7 +134,7 @@ fn outcome(check: &TestRestore) -> String {
 fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
     let mut troubles = Vec::new();
     if let Some(fault) = &status.fault {
-        troubles.push(Failure::new(Exit::Failed, "backup_fault", fault.as_str()));
+        troubles.push(Failure::failed("backup_fault", fault.as_str()));
     }
     if let Some(lag) = status.lag_ms.filter(|lag| *lag > LATEST_MS) {
         let message = match status.last_moment_ms {
@@ -146,7 +143,7 @@ fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
         };
         let hint = "the log of the leader says more; `kvorum status` names that node";
         let hint = status.failure.as_deref().unwrap_or(hint);
-        troubles.push(Failure::new(Exit::Failed, "backup_late", message).hint(hint));
+        troubles.push(Failure::failed("backup_late", message).hint(hint));
     }
     let age = status.last_check.as_ref().map(|check| now_ms.saturating_sub(check.ended_ms));
     match (spoiled(status), age) {
@@ -154,7 +151,7 @@ fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
         (None, Some(age)) if age > OLDEST_CHECK_MS => {
             let message = format!("the last test restore was {} ago", passed(age));
             let hint = "the nodes that do not lead make one each day; look at their logs";
-            troubles.push(Failure::new(Exit::Failed, "backup_unproven", message).hint(hint));
+            troubles.push(Failure::failed("backup_unproven", message).hint(hint));
         }
         (None, Some(_) | None) => {}
     }
@@ -168,11 +165,11 @@ fn spoiled(status: &ArchiveStatus) -> Option<Failure> {
     if let Some(failure) = check {
         let message = format!("the last test restore of cluster {id} failed: {failure}");
         let hint = "store a backup with `kvorum backup create` until it is mended";
-        return Some(Failure::new(Exit::Failed, "backup_unproven", message).hint(hint));
+        return Some(Failure::failed("backup_unproven", message).hint(hint));
     }
     let is_unreadable = status.windows.is_empty() && status.lag_ms.is_none();
     let failure = status.failure.as_ref().filter(|_| is_unreadable)?;
-    Some(Failure::new(Exit::Failed, UNUSABLE, failure.as_str()))
+    Some(Failure::failed(UNUSABLE, failure.as_str()))
 }
 
 /// Opens a target that is there.
@@ -206,7 +203,7 @@ async fn read(location: &str, key_file: Option<&Path>) -> Result<Vec<ArchiveStat
 }
 
 fn unusable(error: &ArchiveError) -> Failure {
-    Failure::new(Exit::Failed, UNUSABLE, error.to_string())
+    Failure::failed(UNUSABLE, error.to_string())
 }
 
 /// The archive of one cluster. A part that can't be read hides neither the rest nor the other clusters.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use kvorum_certs::{Authority, Certified, Error, Facts, Role, Subject};
 
 use super::FAILED;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// The name of the authority's files.
 pub(super) const AUTHORITY: &str = "ca";
@@ -197,7 +197,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
 }
 
 pub(super) fn failure(message: impl Into<String>) -> Failure {
-    Failure::new(Exit::Failed, FAILED, message)
+    Failure::failed(FAILED, message)
 }
 
 pub(super) fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {

@@ -165,7 +165,7 @@ fn standing(args: &ReplaceArgs, members: &Members) -> Result<Standing, Failure> 
         && there.id != *id
     {
         let message = format!("the address {addr} belongs to member {}, and not to node {id}", there.id);
-        return Err(Failure::new(Exit::Failed, "node_id_in_use", message));
+        return Err(Failure::failed("node_id_in_use", message));
     }
     match (leaving, there) {
         (None, None) => {
@@ -179,14 +179,14 @@ fn standing(args: &ReplaceArgs, members: &Members) -> Result<Standing, Failure> 
             let hint = format!(
                 "a new machine at the old address needs no replacement: start it with --id {dead} and an empty data folder, and it is sent everything"
             );
-            Err(Failure::new(Exit::Failed, "node_id_in_use", message).hint(hint))
+            Err(Failure::failed("node_id_in_use", message).hint(hint))
         }
         (Some(leaving), _) if leaving.reachable && !force => {
             let message = format!("node {dead} at {} is not dead: it answers", leaving.addr);
             let hint = format!(
                 "stop it first (SIGTERM, or `systemctl stop`), or replace it while it runs with --force; `kvorum member remove {dead}` takes it out without a successor"
             );
-            Err(Failure::new(Exit::Failed, "member_alive", message).hint(hint))
+            Err(Failure::failed("member_alive", message).hint(hint))
         }
         // A change that was broken off has the dead one and the new one among the voters: one more than
         // before. If there is none more, somebody has named the address of another member.
@@ -195,7 +195,7 @@ fn standing(args: &ReplaceArgs, members: &Members) -> Result<Standing, Failure> 
             let hint = format!(
                 "name the address of the new node; `kvorum member remove {dead}` takes the dead one out without a successor"
             );
-            Err(Failure::new(Exit::Failed, "node_id_in_use", message).hint(hint))
+            Err(Failure::failed("node_id_in_use", message).hint(hint))
         }
         (Some(_), Some(there)) if there.role == MemberRole::Voter => Ok(Standing::Votes(there.id)),
         (Some(_), Some(_) | None) => Ok(Standing::Joining),

@@ -11,7 +11,7 @@ use kvorum_client::{Client, Error, Range, Right};
 use kvorum_etcd_snapshot::{Alarm, Auth, Permission, Reader, Role, User};
 use serde::Serialize;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::Io;
 
 /// The role that may look at the whole. Every cluster has it, and in a snapshot it has no rights.
@@ -42,8 +42,7 @@ pub(super) async fn carry(
     reader: &Reader,
     io: &mut Io<'_>,
 ) -> Result<Option<Carried>, Failure> {
-    let damaged =
-        |error| Failure::new(Exit::Failed, "input", format!("cannot read users and alarms: {error}"));
+    let damaged = |error| Failure::failed("input", format!("cannot read users and alarms: {error}"));
     let (auth, alarms) = (reader.auth().map_err(damaged)?, reader.alarms().map_err(damaged)?);
     let has_access = !auth.users.is_empty() || !auth.roles.is_empty();
     if !has_access && alarms.is_empty() {
@@ -91,8 +90,7 @@ async fn own(client: &Client, auth: Auth, io: &mut Io<'_>) -> Result<Option<Auth
 }
 
 fn name_of(what: &str, name: &Bytes) -> Result<String, Failure> {
-    let unreadable =
-        || Failure::new(Exit::Failed, "input", format!("the name of the {what} {name:?} is no text"));
+    let unreadable = || Failure::failed("input", format!("the name of the {what} {name:?} is no text"));
     str::from_utf8(name).map(str::to_owned).map_err(|_| unreadable())
 }
 

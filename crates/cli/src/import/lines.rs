@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use super::{Record, Source};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::Io;
 
 /// Several times what the largest key and value take.
@@ -80,7 +80,7 @@ impl LineSource {
             Ok(count) => self.ended = count == 0,
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
             Err(error) => {
-                return Err(Failure::new(Exit::Failed, "input", format!("cannot read the input: {error}")));
+                return Err(Failure::failed("input", format!("cannot read the input: {error}")));
             }
         }
         Ok(())
@@ -110,7 +110,7 @@ impl LineSource {
     }
 
     fn refuse(&self, what: &str) -> Failure {
-        Failure::new(Exit::Failed, "input", format!("line {} {what}", self.line))
+        Failure::failed("input", format!("line {} {what}", self.line))
     }
 }
 

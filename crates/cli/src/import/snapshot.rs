@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{Record, Source, access, run, summary};
 use crate::args::Format;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::Io;
 
 /// How far revisions go on beyond the snapshot's unless told otherwise: more than were written
@@ -34,10 +34,8 @@ pub(super) async fn import(
     format: Format,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let unreadable =
-        |what: String| Failure::new(Exit::Failed, "input", format!("cannot read {}: {what}", path.display()));
-    let damaged = |error: ReadError| unreadable(error.to_string());
-    let file = File::open(path).map_err(|error| unreadable(error.to_string()))?;
+    let damaged = |error: ReadError| Failure::cannot_read(path, error);
+    let file = File::open(path).map_err(|error| Failure::cannot_read(path, error))?;
     let reader = Reader::open(file).map_err(damaged)?;
     let revision = reader.revision().map_err(damaged)?;
     let live = live_keys(&reader).map_err(damaged)?;
@@ -128,9 +126,7 @@ impl Source for SnapshotSource<'_> {
 
     fn next(&mut self, _: &mut Io<'_>) -> Result<Option<Record>, Failure> {
         for event in self.keys.by_ref() {
-            let (revision, event) = event.map_err(|error| {
-                Failure::new(Exit::Failed, "input", format!("cannot read {}: {error}", self.path.display()))
-            })?;
+            let (revision, event) = event.map_err(|error| Failure::cannot_read(self.path, error))?;
             if let Event::Put(put) = event
                 && self.live.get(put.key.as_ref()) == Some(&revision)
             {

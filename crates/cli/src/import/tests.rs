@@ -10,7 +10,9 @@ use kvorum_etcd_snapshot::{
 use kvorum_scripted::{Request, Scripted, Step};
 
 use super::*;
+use crate::failure::Exit;
 use crate::testing::Captured;
+use serde_json::Value;
 
 /// The operations of each request.
 type Batches = Arc<Mutex<Vec<Vec<Value>>>>;

@@ -17,7 +17,7 @@ use tokio::process::{Child, Command};
 
 use super::plan::{NodePlan, Plan};
 use super::tls::Certificates;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::signals::StopSignals;
 
 /// A node finishes its requests and hands leadership over in this time.
@@ -75,7 +75,7 @@ impl Fleet {
         serve_args: &[OsString],
         secret: &str,
     ) -> Result<Self, Failure> {
-        let cannot = |what: String| Failure::new(Exit::Failed, "local", what);
+        let cannot = |what: String| Failure::failed("local", what);
         let program = std::env::current_exe()
             .map_err(|error| cannot(format!("cannot find this program's own file: {error}")))?;
         let mut fleet = Self { running: Vec::new(), ended: Vec::new() };
@@ -145,7 +145,7 @@ impl Fleet {
             node.id(),
             node.log().display()
         );
-        Failure::new(Exit::Failed, "local", message)
+        Failure::failed("local", message)
     }
 
     /// Asks all nodes to end, and ends those that do not: after a time, or at

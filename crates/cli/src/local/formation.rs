@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use kvorum_client::{Client, Error, MemberRole, Members, NodeRole};
 
 use super::plan::Plan;
-use crate::failure::{Exit, Failure};
+use crate::failure::{Exit, Failure, exit_of};
 use crate::output::{Io, Progress};
 
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ async fn initialised(
                 node.addr(),
                 node.id()
             );
-            return Err(Failure::new(Exit::Failed, "local", who));
+            return Err(Failure::failed("local", who));
         }
         Ok((node.addr(), status.role != NodeRole::Uninitialized))
     });
@@ -158,30 +158,14 @@ async fn reconcile(
                 client.change_membership(&voters).await
             }
         };
-        match outcome {
-            Ok(()) => {}
-            Err(error) => endure(error, waiting_for)?,
-        }
+        outcome.or_else(|error| endure(error, waiting_for))?;
         tokio::time::sleep(POLL).await;
     }
 }
 
 /// Passes over an error that time mends.
 fn endure(error: Error, waiting_for: &mut String) -> Result<(), Failure> {
-    let passing = match &error {
-        Error::Unavailable { .. }
-        | Error::Transport { .. }
-        | Error::Timeout { .. }
-        | Error::OutcomeUnknown { .. } => true,
-        Error::Api { status, .. } => *status == 409,
-        Error::InvalidInput(_)
-        | Error::ConditionFailed { .. }
-        | Error::Unauthenticated { .. }
-        | Error::PermissionDenied { .. }
-        | Error::BatchStopped { .. }
-        | Error::LeaseLost { .. }
-        | Error::Protocol { .. } => false,
-    };
+    let passing = exit_of(&error) == Exit::Unavailable || matches!(error, Error::Api { status: 409, .. });
     if !passing {
         return Err(error.into());
     }
@@ -238,7 +222,7 @@ fn check_addresses(plan: &Plan, members: &Members) -> Result<(), Failure> {
                 node.addr()
             );
             let hint = "use the --base-port with which the cluster was formed, or another --data-dir";
-            return Err(Failure::new(Exit::Failed, "local", message).hint(hint));
+            return Err(Failure::failed("local", message).hint(hint));
         }
     }
     let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
@@ -250,9 +234,7 @@ fn check_addresses(plan: &Plan, members: &Members) -> Result<(), Failure> {
             plan.folder().display()
         );
         let most = members.members.iter().map(|member| member.id).max().unwrap_or_default();
-        return Err(
-            Failure::new(Exit::Failed, "local", message).hint(format!("start more, with --nodes {most}"))
-        );
+        return Err(Failure::failed("local", message).hint(format!("start more, with --nodes {most}")));
     }
     Ok(())
 }

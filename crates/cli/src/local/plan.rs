@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// One node of a local cluster.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl Plan {
     ) -> Result<Self, Failure> {
         let Some(last) = base_port.checked_add(nodes.saturating_sub(1)) else {
             let message = format!("{nodes} ports from {base_port} reach beyond 65535");
-            return Err(usage(message).hint("choose a lower --base-port"));
+            return Err(Failure::failed("local", message).hint("choose a lower --base-port"));
         };
         let nodes = (1_u16..)
             .zip(base_port..=last)
@@ -100,7 +100,7 @@ impl Plan {
     pub(super) fn check_ports(&self) -> Result<(), Failure> {
         for node in &self.nodes {
             let cannot = |addr: &str, error| {
-                usage(format!("node {} cannot listen on {addr}: {error}", node.id)).hint(
+                Failure::failed("local", format!("node {} cannot listen on {addr}: {error}", node.id)).hint(
                     "if another `kvorum local`, an etcd, or a node of this folder that was started by hand runs, \
                      stop it or use that one; else choose another --base-port or --grpc-base-port (0 serves no \
                      etcd API)",
@@ -117,7 +117,7 @@ impl Plan {
         let mut folders = self.nodes.iter().map(NodePlan::data_dir);
         folders.try_for_each(|folder| {
             std::fs::create_dir_all(folder).map_err(|error| {
-                Failure::new(Exit::Failed, "local", format!("cannot create {}: {error}", folder.display()))
+                Failure::failed("local", format!("cannot create {}: {error}", folder.display()))
             })
         })
     }
@@ -131,10 +131,6 @@ fn grpc_port(base: u16, id: u16) -> Option<u16> {
     }
     let step = if id == 1 { Some(0) } else { id.checked_mul(10_000) };
     step.and_then(|step| base.checked_add(step)).or_else(|| base.checked_add(id - 1))
-}
-
-fn usage(message: String) -> Failure {
-    Failure::new(Exit::Failed, "local", message)
 }
 
 #[cfg(test)]

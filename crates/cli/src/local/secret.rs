@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::plan::{NodePlan, Plan};
 use super::{DEFAULT_FOLDER, FAILED};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// The file in the cluster's folder, and in that of each node, where `serve` looks for it.
 const NAME: &str = "secret";
@@ -28,9 +28,8 @@ pub(super) fn of(plan: &Plan) -> Result<String, Failure> {
         Ok(secret) => secret.trim_end().to_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let mut random = [0; 24];
-            getrandom::fill(&mut random).map_err(|error| {
-                Failure::new(Exit::Failed, FAILED, format!("cannot make a secret: {error}"))
-            })?;
+            getrandom::fill(&mut random)
+                .map_err(|error| Failure::failed(FAILED, format!("cannot make a secret: {error}")))?;
             let secret = URL_SAFE_NO_PAD.encode(random);
             keep(&path, &secret)?;
             secret
@@ -59,7 +58,7 @@ fn keep(path: &Path, secret: &str) -> Result<(), Failure> {
 }
 
 fn cannot(what: &str, path: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(Exit::Failed, FAILED, format!("cannot {what} the secret in {}: {error}", path.display()))
+    Failure::failed(FAILED, format!("cannot {what} the secret in {}: {error}", path.display()))
 }
 
 /// The secret of the cluster that `kvorum local` keeps in its usual folder here, if all

@@ -38,7 +38,7 @@ pub(super) async fn run(
     if own_group {
         command.process_group(0);
     }
-    let failed = |what: String| Failure::new(Exit::Failed, "command", what);
+    let failed = |what: String| Failure::failed("command", what);
     let mut child = command
         .spawn()
         .map_err(|error| failed(format!("cannot run {}: {error}", program.to_string_lossy())))?;
@@ -90,6 +90,6 @@ fn passed_on(status: ExitStatus) -> Result<(), Failure> {
     match code.map(u8::try_from) {
         Some(Ok(0)) => Ok(()),
         Some(Ok(code)) => Err(Failure::Quiet(Exit::Command(code))),
-        _ => Err(Failure::new(Exit::Failed, "command", format!("the command ended strangely ({status})"))),
+        _ => Err(Failure::failed("command", format!("the command ended strangely ({status})"))),
     }
 }

@@ -43,7 +43,7 @@ impl Brake {
         }
         let message = "the old cluster was stopped by a former run, and takes no writes";
         let hint = "if nobody uses the new one yet, `etcdctl alarm disarm` lets the old one go on";
-        Err(Failure::new(Exit::Failed, MIGRATION, message).hint(hint))
+        Err(Failure::failed(MIGRATION, message).hint(hint))
     }
 
     /// Refuses a new cluster that is the old one, which would be stopped for nothing, and one that takes no

@@ -16,7 +16,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// How long a connection may take to be made.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ const AHEAD_BYTES: u32 = 4 << 20;
 pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failure> {
     let refused = |why: &str| {
         let message = format!("the address {address:?} {why}");
-        Failure::new(Exit::Usage, "invalid_input", message)
+        Failure::usage(message)
             .hint("write HOST:PORT, or https://HOST:PORT for TLS; the port is the one for etcd's API")
     };
     let plain = address.trim().trim_end_matches('/');
@@ -47,7 +47,7 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
         Some(_) => return Err(refused("begins with neither http:// nor https://")),
     };
     if let Some(Err(error)) = tls.as_ref().map(|tls| tls.config(&["h2"])) {
-        return Err(Failure::new(Exit::Usage, "invalid_input", error.to_string()));
+        return Err(Failure::usage(error.to_string()));
     }
     // Servers tell by the scheme whether a client's certificate counts.
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -111,6 +111,7 @@ impl Service<Uri> for Connector {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
     use crate::testing::message;
 
     #[tokio::test]

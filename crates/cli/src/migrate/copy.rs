@@ -7,7 +7,7 @@
 //! ends; `FILE` appears when it is whole.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use tokio::task::yield_now;
 use tonic::Status;
 
 use super::side::{MIGRATION, Side};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::output::{Io, Progress, human_size};
 
 /// For its owner alone: it holds all data.
@@ -64,7 +64,7 @@ pub(super) async fn save(
 ) -> Result<Saved, Failure> {
     if path.symlink_metadata().is_ok() {
         let message = format!("{} is there already", path.display());
-        return Err(Failure::new(Exit::Failed, "output", message).hint("remove it, or name another file"));
+        return Err(Failure::failed("output", message).hint("remove it, or name another file"));
     }
     progress.stage(io, "copying the old cluster");
     let sent = Temporary::create(path, "part")?;
@@ -72,9 +72,9 @@ pub(super) async fn save(
     progress.stage(io, "leaving out leases");
     let made = Temporary::create(path, "new")?;
     let revision = without_leases(&sent, &made).await?;
-    let bytes = made.file.metadata().map_err(|error| cannot_write(&made.path, &error))?.len();
+    let bytes = made.file.metadata().map_err(|error| Failure::cannot_write(&made.path, error))?.len();
     let named = made.file.sync_all().and_then(|()| fs::rename(&made.path, path));
-    named.map_err(|error| cannot_write(path, &error))?;
+    named.map_err(|error| Failure::cannot_write(path, error))?;
     Ok(Saved { path: path.to_owned(), revision, bytes })
 }
 
@@ -92,13 +92,13 @@ impl Temporary {
         let path = PathBuf::from(path);
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(true).mode(MODE);
-        let file = options.open(&path).map_err(|error| cannot_write(&path, &error))?;
+        let file = options.open(&path).map_err(|error| Failure::cannot_write(&path, error))?;
         Ok(Self { path, file })
     }
 
     /// Another handle for the same file.
     fn handle(&self) -> Result<File, Failure> {
-        self.file.try_clone().map_err(|error| cannot_write(&self.path, &error))
+        self.file.try_clone().map_err(|error| Failure::cannot_write(&self.path, error))
     }
 }
 
@@ -118,7 +118,7 @@ async fn receive(
     let mut pieces = old.snapshot().await.map_err(failed)?;
     let (mut bytes, mut told) = (0, 0);
     while let Some(piece) = pieces.message().await.map_err(failed)? {
-        (&sent.file).write_all(&piece.blob).map_err(|error| cannot_write(&sent.path, &error))?;
+        (&sent.file).write_all(&piece.blob).map_err(|error| Failure::cannot_write(&sent.path, error))?;
         bytes += piece.blob.len() as u64;
         if bytes / TOLD_EVERY > told {
             told = bytes / TOLD_EVERY;
@@ -133,16 +133,13 @@ async fn receive(
 async fn without_leases(sent: &Temporary, made: &Temporary) -> Result<i64, Failure> {
     let unread = |error: ReadError| {
         let message = format!("the old cluster has sent no whole snapshot: {error}");
-        Failure::new(Exit::Failed, MIGRATION, message).hint("run the command again")
+        Failure::failed(MIGRATION, message).hint("run the command again")
     };
-    let unwritten = |error: WriteError| {
-        let message = format!("cannot write {}: {error}", made.path.display());
-        Failure::new(Exit::Failed, "output", message)
-    };
+    let unwritten = |error: WriteError| Failure::cannot_write(&made.path, error);
     let reader = Reader::open(sent.handle()?).map_err(unread)?;
     if !reader.has_checksum() {
         let message = "the old cluster has sent a snapshot without its end";
-        return Err(Failure::new(Exit::Failed, MIGRATION, message).hint("run the command again"));
+        return Err(Failure::failed(MIGRATION, message).hint("run the command again"));
     }
     let info = reader.info();
     let info = SnapshotInfo {
@@ -169,10 +166,6 @@ async fn without_leases(sent: &Temporary, made: &Temporary) -> Result<i64, Failu
     writer.auth(reader.auth().map_err(unread)?).map_err(unwritten)?;
     writer.finish().map_err(unwritten)?;
     reader.revision().map_err(unread)
-}
-
-fn cannot_write(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::Failed, "output", format!("cannot write {}: {error}", path.display()))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::side::{MIGRATION, PATIENCE, Side};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Room for changes that nobody has taken yet, in KiB. Each takes one at least.
 const ROOM_KIB: u32 = 512 << 10;
@@ -50,7 +50,7 @@ impl Feed {
     /// When the old cluster tells no more, or has compacted what is to come.
     pub(super) async fn next(&mut self) -> Result<Change, Failure> {
         let ended = "the old cluster tells of no more changes";
-        self.changes.recv().await.unwrap_or_else(|| Err(Failure::new(Exit::Failed, MIGRATION, ended)))
+        self.changes.recv().await.unwrap_or_else(|| Err(Failure::failed(MIGRATION, ended)))
     }
 
     /// The next revision if it has come already.

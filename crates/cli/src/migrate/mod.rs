@@ -118,13 +118,13 @@ impl MigrateArgs {
             Phase::Equal if self.hand_over => ("the hand-over was complete", goes_on),
             Phase::Equal => ("both clusters were equal", goes_on),
         };
-        let failure = Failure::new(Exit::Failed, "interrupted", format!("ended before {missing}"));
+        let failure = Failure::failed("interrupted", format!("ended before {missing}"));
         Err(if let Some(hint) = hint { failure.hint(hint) } else { failure })
     }
 
     /// The old cluster, and the new one if it is named.
     fn sides(&self) -> Result<(Arc<Side>, Option<Side>), Failure> {
-        let tls = self.tls.tls().map_err(|message| Failure::new(Exit::Usage, "invalid_input", message))?;
+        let tls = self.tls.tls().map_err(Failure::usage)?;
         let mut to_old = tls.clone().unwrap_or_default();
         if let Some(ca) = &self.from_cacert {
             to_old = to_old.ca(ca);
@@ -262,8 +262,8 @@ impl Run<'_> {
                 return Ok(Replay::new(new, revision));
             }
             let message = format!("the new cluster is at revision {revision}, and the copy is of {saved}");
-            let failure = Failure::new(Exit::ConditionFailed, MIGRATION, message);
-            return Err(failure.hint("make the new cluster of the copy, and run this again without --save"));
+            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
+                .hint("make the new cluster of the copy, and run this again without --save"));
         }
         let reached = self.old_revision().await?;
         if revision > reached {
@@ -345,8 +345,8 @@ impl Run<'_> {
         replay.reach(revision, feed, self.progress, io).await?;
         if !self.brake.raises_alarms && self.old_revision().await? != revision {
             let message = "the old cluster is still written to";
-            let failure = Failure::new(Exit::ConditionFailed, MIGRATION, message);
-            return Err(failure.hint("stop all that writes there, or leave out --no-alarms"));
+            return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
+                .hint("stop all that writes there, or leave out --no-alarms"));
         }
         // Deletions went on after the comparison.
         let keys = count_keys(new, revision).await?;

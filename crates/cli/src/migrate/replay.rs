@@ -147,7 +147,7 @@ impl<'a> Replay<'a> {
             }
             if change.revision != reached + 1 {
                 let message = format!("the old cluster went from revision {reached} to {}", change.revision);
-                return Err(Failure::new(Exit::Failed, MIGRATION, message).hint(BEGIN_ANEW));
+                return Err(Failure::failed(MIGRATION, message).hint(BEGIN_ANEW));
             }
             self.steps.push(Step::new(change));
         }
@@ -156,7 +156,7 @@ impl<'a> Replay<'a> {
 
 /// The new cluster's refusal of what was `revision` in the old one.
 fn refused(new: &Side, revision: i64, status: &Status) -> Failure {
-    let failure = new.failure(status).after(&format!("it was revision {revision}"), []);
+    let failure = new.failure(status).after(&format!("it was revision {revision}"));
     let said = status.message();
     if said.contains("too many operations") || said.contains("too large") {
         return failure.hint("give the new cluster a larger --max-txn-ops or --max-request-bytes");

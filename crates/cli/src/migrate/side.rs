@@ -284,7 +284,7 @@ impl Side {
             || said.ends_with("user name is empty")
             || said.contains("authentication failed");
         if is_about_caller {
-            return Failure::new(Exit::Failed, MIGRATION, message)
+            return Failure::failed(MIGRATION, message)
                 .hint("name a user who has the role root with --user, or show a token with --token-file");
         }
         // What has a cause is of the connection: another service may listen there.
@@ -292,7 +292,7 @@ impl Side {
             let hint = "check the address: the port is that for etcd's API, and https:// asks for TLS";
             return Failure::new(Exit::Unavailable, "unavailable", message).hint(hint);
         }
-        let failure = Failure::new(Exit::Failed, MIGRATION, message);
+        let failure = Failure::failed(MIGRATION, message);
         if said.contains("compacted") { failure.hint(BEGIN_ANEW) } else { failure }
     }
 }

@@ -186,7 +186,7 @@ async fn write(
         }
         // Between two writes, so that the fate of each is known.
         if stop.next().now_or_never().is_some() {
-            return Err(Failure::new(Exit::Failed, "interrupted", "interrupted"));
+            return Err(Failure::failed("interrupted", "interrupted"));
         }
     }
     writer.write().await
@@ -195,17 +195,16 @@ async fn write(
 /// The failure of a run that has written a part, with the way to the rest.
 fn broken_off(failure: Failure, writer: &Writer<'_>, count: u64, past: &State) -> Failure {
     let written = writer.written();
-    let is_unknown = matches!(&failure, Failure::Report(report) if report.code == "outcome_unknown");
+    let is_unknown = failure.is_outcome_unknown();
     if written == 0 && !is_unknown {
-        return failure.after("nothing was changed", []);
+        return failure.after("nothing was changed");
     }
     let told = format!("{written} of {count} keys are back");
     let told = if is_unknown { format!("{told}, and some of the others may be") } else { told };
-    let details = [("written", written), ("left", count.saturating_sub(written))];
-    let details = details.map(|(name, keys)| (name.to_owned(), Value::from(keys)));
+    let details = json!({ "written": written, "left": count.saturating_sub(written) });
     // A time that was counted from now means another revision by then.
     let revision = past.revision();
-    failure.after(&told, details).hint(format!(
+    failure.after(&told).with(details).hint(format!(
         "run the command again with --to-revision {revision} in place of --at: it goes on with what is left"
     ))
 }

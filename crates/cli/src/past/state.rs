@@ -53,7 +53,7 @@ impl State {
             Moment::Revision(revision) => revision,
             Moment::Time(time_ms) if time_ms > now_ms() + CLOCK_DIFFERENCE_MS => {
                 let message = format!("{} is still to come", written_time(time_ms));
-                return Err(Failure::new(Exit::Usage, "invalid_input", message)
+                return Err(Failure::usage(message)
                     .hint("times are UTC, unless an offset such as +01:00 stands behind them"));
             }
             Moment::Time(time_ms) => match client.revision_at(time_ms).await? {
@@ -166,7 +166,7 @@ impl Running {
             // An empty value must never stand for one that is missing.
             if item.value.is_none() {
                 let message = format!("the cluster does not tell the values of revision {}", self.revision);
-                return Err(Failure::new(Exit::Failed, "protocol", message));
+                return Err(Failure::failed("protocol", message));
             }
         }
         Ok(())
@@ -216,7 +216,7 @@ pub(super) fn unreadable(error: Error) -> Failure {
 
 /// The failure to read a stored state.
 pub(super) fn stored(message: &str) -> Failure {
-    Failure::new(Exit::Failed, "storage", message)
+    Failure::failed("storage", message)
 }
 
 fn unknown(time_ms: u64) -> Failure {

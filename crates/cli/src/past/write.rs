@@ -16,7 +16,7 @@ use kvorum_client::{
 use serde_json::Value;
 
 use super::compare::Difference;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Keys of one transaction: the cluster remembers the answer to so many for a call whose answer was lost.
 const KEYS_AT_ONCE: usize = 2_000;
@@ -181,7 +181,7 @@ impl<'a> Writer<'a> {
         let done: Vec<bool> = answer.results.iter().flat_map(inner).map(succeeded).collect();
         if done.len() != changes.len() {
             let message = format!("{} keys were written, and {} are answered for", changes.len(), done.len());
-            return Err(Failure::new(Exit::Failed, "protocol", message));
+            return Err(Failure::failed("protocol", message));
         }
         let keys = done.iter().filter(|done| **done).count() as u64;
         if keys > 0 {
