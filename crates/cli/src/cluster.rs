@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
 use crate::failure::Failure;
-use crate::output::{Io, Progress, or_dash};
+use crate::output::{Io, or_dash};
 use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
@@ -178,13 +178,10 @@ pub(crate) async fn member(args: MemberArgs, io: &mut Io<'_>) -> Result<(), Fail
         MemberAction::Add { id, addr, promote, client } => {
             let nodes = client.client_within(ADD_TIMEOUT)?;
             let deadline = Instant::now() + client.timeout_or(ADD_TIMEOUT);
-            let mut progress = Progress::default();
-            if io.err_is_terminal {
-                progress.stage(io, &format!("adding node {id} at {addr}"));
-            }
+            io.stage_on_terminal(&format!("adding node {id} at {addr}"));
             let newcomer = Newcomer { id: Some(id), addr: &addr, votes: promote };
-            let added = add(&nodes, &newcomer, deadline, &mut progress, io).await;
-            progress.clear(io);
+            let added = add(&nodes, &newcomer, deadline, io).await;
+            io.clear_progress();
             added?;
             if promote {
                 let text = format!("node {id} has caught up and is a voter");
@@ -252,13 +249,12 @@ async fn add(
     client: &Client,
     newcomer: &Newcomer<'_>,
     deadline: Instant,
-    progress: &mut Progress,
     io: &mut Io<'_>,
 ) -> Result<u64, Error> {
     let Newcomer { id, addr, votes } = *newcomer;
     loop {
         let attempt = client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let outcome = watched(attempt.add_node(id, addr, votes), client, addr, progress, io).await;
+        let outcome = watched(attempt.add_node(id, addr, votes), client, addr, io).await;
         // Asking again for the same node is how one waits on.
         let goes_on = outcome.as_ref().is_err_and(is_under_way);
         if !goes_on || deadline.saturating_duration_since(Instant::now()) < LAG_INTERVAL {
@@ -280,7 +276,6 @@ async fn watched<T>(
     adding: impl Future<Output = Result<T, Error>>,
     client: &Client,
     addr: &str,
-    progress: &mut Progress,
     io: &mut Io<'_>,
 ) -> Result<T, Error> {
     let mut adding = std::pin::pin!(adding);
@@ -299,7 +294,7 @@ async fn watched<T>(
             outcome = &mut adding => return outcome,
             lag = lag => {
                 if let Some(lag) = lag {
-                    progress.detail(io, &format!("{lag} log entries behind"));
+                    io.detail(&format!("{lag} log entries behind"));
                 }
             }
         }

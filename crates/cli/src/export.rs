@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use crate::abandoned::remove_abandoned;
 use crate::args::{ClientArgs, Format, bytes, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Progress, escape};
+use crate::output::{Io, escape};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum export --out backup.jsonl
@@ -89,11 +89,11 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         (None, Format::Json) => {}
         // The output holds keys alone, so that it can be piped on.
         (None, Format::Text | Format::Table) => {
-            let _ = writeln!(io.err, "{summary}");
+            io.note(&summary);
         }
     }
     if leased > 0 && format != Format::Json {
-        let _ = writeln!(io.err, "warning: {leased} of the keys have a lease, which is not exported");
+        io.note(&format!("warning: {leased} of the keys have a lease, which is not exported"));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }
 }
@@ -159,15 +159,12 @@ async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<Exporte
     let (unfinished, file) = Unfinished::create(path).map_err(cannot)?;
     let mut out = BufWriter::new(file);
     let mut exported = Exported::default();
-    let mut progress = Progress::default();
-    if io.err_is_terminal {
-        progress.stage(io, "exporting");
-    }
+    io.stage_on_terminal("exporting");
     while let Some(page) = next_page(&mut scan, &mut exported).await? {
         write_lines(&mut out, &page).map_err(cannot)?;
-        progress.detail(io, &format!("{} keys", exported.keys));
+        io.detail(&format!("{} keys", exported.keys));
     }
-    progress.clear(io);
+    io.clear_progress();
     exported.revision = scan.revision();
     let written = out.into_inner().map_err(io::IntoInnerError::into_error).map_err(cannot)?;
     written.sync_all().and_then(|()| unfinished.rename(path)).map_err(cannot)?;

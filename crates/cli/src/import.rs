@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, Format, LONG_TIMEOUT, help};
 use crate::failure::Failure;
-use crate::output::{Io, Progress};
+use crate::output::Io;
 use lines::LineSource;
 
 pub(crate) const HELP: &str = help!(
@@ -125,10 +125,7 @@ async fn run<S: Source>(
     io: &mut Io<'_>,
 ) -> Result<Imported, Failure> {
     let mut imported = Imported { line: passed, ..Imported::default() };
-    let mut progress = Progress::default();
-    if io.err_is_terminal {
-        progress.stage(io, "importing");
-    }
+    io.stage_on_terminal("importing");
     let mut batch = Batch::default();
     let outcome = loop {
         match source.next(io) {
@@ -137,7 +134,7 @@ async fn run<S: Source>(
                     if let Err(failure) = batch.send(client, S::UNIT, &mut imported).await {
                         break Err(failure);
                     }
-                    progress.detail(io, &format!("{} keys", imported.keys));
+                    io.detail(&format!("{} keys", imported.keys));
                 }
                 batch.push(record);
             }
@@ -146,7 +143,7 @@ async fn run<S: Source>(
             end => break batch.send(client, S::UNIT, &mut imported).await.and(end.map(drop)),
         }
     };
-    progress.clear(io);
+    io.clear_progress();
     outcome.map_err(|failure| stopped(failure, &imported, S::UNIT))?;
     Ok(imported)
 }

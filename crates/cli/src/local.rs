@@ -19,7 +19,7 @@ use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
 use crate::failure::Failure;
-use crate::output::{Io, Progress};
+use crate::output::Io;
 use crate::signals::StopSignals;
 use fleet::Fleet;
 use plan::Plan;
@@ -90,8 +90,7 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         builder = builder.tls(certificates.tls());
     }
     let client = builder.build()?;
-    let mut progress = Progress::default();
-    progress.stage(io, &format!("starting {} in {}", counted(plan.nodes().len()), plan.folder().display()));
+    io.stage(&format!("starting {} in {}", counted(plan.nodes().len()), plan.folder().display()));
     let backup = args.backup_to.into_iter().flat_map(|target| ["--backup-to".into(), target]);
     let serve_args: Vec<OsString> = backup.chain(args.serve_arg).collect();
     let mut fleet = Fleet::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
@@ -99,9 +98,9 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         biased;
         _ = stop.next() => Ok(false),
         (node, status) = fleet.next_exit() => Err(fleet.exited_early(&node, &status)),
-        formed = formation::form(&plan, &client, &mut progress, io) => formed.map(|()| true),
+        formed = formation::form(&plan, &client, io) => formed.map(|()| true),
     };
-    progress.clear(io);
+    io.clear_progress();
     let outcome = match formed {
         Ok(true) => {
             let asks = client.auth_status().await.is_ok_and(|status| status.enabled);
@@ -113,10 +112,9 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Err(failure) => Err(failure),
     };
     if fleet.alive() > 0 {
-        let mut progress = Progress::default();
-        progress.stage(io, &format!("stopping {}", counted(fleet.alive())));
+        io.stage(&format!("stopping {}", counted(fleet.alive())));
         fleet.stop(&mut stop).await;
-        progress.clear(io);
+        io.clear_progress();
     }
     outcome
 }
@@ -135,9 +133,7 @@ async fn supervise(fleet: &mut Fleet, stop: &mut StopSignals, io: &mut Io<'_>) -
             left => format!("{} go on", counted(left)),
         };
         let log = node.log().display();
-        let line = format!("node {} has ended ({status}), {rest}; its log is {log}", node.id());
-        // Supervision goes on even if nobody can be told.
-        let _ = writeln!(io.err, "{line}");
+        io.note(&format!("node {} has ended ({status}), {rest}; its log is {log}", node.id()));
     }
     Err(Failure::failed("local", "all nodes have ended"))
 }

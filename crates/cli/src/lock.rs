@@ -295,8 +295,7 @@ async fn release(session: Session, stop: &mut StopSignals, io: &mut Io<'_>) {
     };
     if let Err(error) = outcome {
         let why = error.map_or_else(String::new, |error| format!(": {error}"));
-        // There is nobody else left to tell.
-        let _ = writeln!(io.err, "it could not be released, and ends within {ttl} s{why}");
+        io.note(&format!("it could not be released, and ends within {ttl} s{why}"));
     }
 }
 

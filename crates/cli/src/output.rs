@@ -23,6 +23,7 @@ pub(crate) struct Io<'a> {
     pub(crate) err_is_terminal: bool,
     /// For questions, wherever input and output go.
     pub(crate) terminal: Terminal,
+    pub(crate) progress: Progress,
 }
 
 /// The streams of the process.
@@ -47,6 +48,7 @@ impl Streams {
             out: &mut self.out,
             err: &mut self.err,
             terminal: Terminal::OfProcess,
+            progress: Progress::default(),
         }
     }
 }
@@ -107,40 +109,50 @@ pub(crate) struct Progress {
     on_line: bool,
 }
 
-impl Progress {
+impl Io<'_> {
+    /// Writes a line on standard error. It is a courtesy: if nobody can read it, the work goes on.
+    pub(crate) fn note(&mut self, text: &str) {
+        let _ = writeln!(self.err, "{text}");
+    }
+
     /// A new stage has begun.
-    pub(crate) fn stage(&mut self, io: &mut Io<'_>, text: &str) {
-        if self.stage == text {
+    pub(crate) fn stage(&mut self, text: &str) {
+        if self.progress.stage == text {
             return;
         }
-        text.clone_into(&mut self.stage);
-        if io.err_is_terminal {
-            self.rewrite(io, text);
+        text.clone_into(&mut self.progress.stage);
+        if self.err_is_terminal {
+            self.rewrite(text);
         } else {
-            // Progress is a courtesy: if nobody can read it, the work goes on.
-            let _ = writeln!(io.err, "{text}");
+            self.note(text);
+        }
+    }
+
+    /// The same, for a stage that is shown on a terminal only.
+    pub(crate) fn stage_on_terminal(&mut self, text: &str) {
+        if self.err_is_terminal {
+            self.stage(text);
         }
     }
 
     /// Something new within the stage.
-    pub(crate) fn detail(&mut self, io: &mut Io<'_>, text: &str) {
-        if io.err_is_terminal {
-            let line = format!("{}: {text}", self.stage);
-            self.rewrite(io, &line);
+    pub(crate) fn detail(&mut self, text: &str) {
+        if self.err_is_terminal {
+            self.rewrite(&format!("{}: {text}", self.progress.stage));
         }
     }
 
-    /// Takes the line away.
-    pub(crate) fn clear(&mut self, io: &mut Io<'_>) {
-        if self.on_line {
-            self.rewrite(io, "");
-            self.on_line = false;
+    /// Takes the line of progress away.
+    pub(crate) fn clear_progress(&mut self) {
+        if self.progress.on_line {
+            self.rewrite("");
+            self.progress.on_line = false;
         }
     }
 
-    fn rewrite(&mut self, io: &mut Io<'_>, text: &str) {
-        self.on_line = true;
-        let _ = write!(io.err, "\r\x1b[2K{text}").and_then(|()| io.err.flush());
+    fn rewrite(&mut self, text: &str) {
+        self.progress.on_line = true;
+        let _ = write!(self.err, "\r\x1b[2K{text}").and_then(|()| self.err.flush());
     }
 }
 
@@ -284,13 +296,12 @@ mod tests {
     #[test]
     fn progress_is_lines_of_stages_where_there_is_no_terminal() {
         let mut captured = Captured::default();
-        let mut progress = Progress::default();
         let mut io = captured.io();
-        progress.stage(&mut io, "one");
-        progress.detail(&mut io, "50 %");
-        progress.stage(&mut io, "one");
-        progress.stage(&mut io, "two");
-        progress.clear(&mut io);
+        io.stage("one");
+        io.detail("50 %");
+        io.stage("one");
+        io.stage("two");
+        io.clear_progress();
         assert_eq!(captured.err(), "one\ntwo\n");
     }
 }

@@ -7,7 +7,7 @@ use kvorum_scripted::Scripted;
 
 use crate::Command;
 use crate::failure::{Exit, Failure};
-use crate::output::Io;
+use crate::output::{Io, Progress};
 use crate::terminal::Terminal;
 
 /// A command line of the client commands alone.
@@ -46,6 +46,7 @@ impl Captured {
             out_is_terminal: self.out_is_terminal,
             err_is_terminal: false,
             terminal: Terminal::scripted(&self.typed),
+            progress: Progress::default(),
         }
     }
 

@@ -80,8 +80,7 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
     loop {
         match watch.next().await {
             Ok(WatchMessage::Created { revision }) if args.client.output != Format::Json => {
-                // A courtesy: if nobody can read it, the watch goes on.
-                let _ = writeln!(io.err, "watching what follows revision {revision}");
+                io.note(&format!("watching what follows revision {revision}"));
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Change { revision, events }) => {

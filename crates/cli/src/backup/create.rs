@@ -16,7 +16,7 @@ use super::{Stored, UNUSABLE, when};
 use crate::abandoned::remove_abandoned;
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
 use crate::failure::Failure;
-use crate::output::{Io, Progress, human_size};
+use crate::output::{Io, human_size};
 use crate::signals::StopSignals;
 
 /// The begin of the names that backups get by themselves.
@@ -51,22 +51,21 @@ pub(super) struct CreateArgs {
 
 pub(super) async fn create(args: &CreateArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut stop = StopSignals::new()?;
-    let mut progress = Progress::default();
     let stored = tokio::select! {
         biased;
         _ = stop.next() => {
             Err(Failure::failed("interrupted", "given up before the backup was whole"))
         }
-        stored = receive(args, &mut progress, io) => stored,
+        stored = receive(args, io) => stored,
     };
-    progress.clear(io);
+    io.clear_progress();
     let stored = stored?;
     let (path, size) = (stored.path.display(), human_size(stored.bytes));
     let text = format!("{path}: revision {}, {size}", stored.header.revision);
     io.done(args.client.output, &text, &stored.json())
 }
 
-async fn receive(args: &CreateArgs, progress: &mut Progress, io: &mut Io<'_>) -> Result<Stored, Failure> {
+async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<Stored, Failure> {
     let CreateArgs { target, overwrite, consistency, client } = args;
     let is_folder = target.is_dir();
     if is_folder {
@@ -78,9 +77,7 @@ async fn receive(args: &CreateArgs, progress: &mut Progress, io: &mut Io<'_>) ->
         refuse_nowhere(target)?;
         refuse_taken(target, *overwrite)?;
     }
-    if io.err_is_terminal {
-        progress.stage(io, "storing a backup");
-    }
+    io.stage_on_terminal("storing a backup");
     let begun = client.client_within(LONG_TIMEOUT)?.backup((*consistency).into()).await;
     let mut backup = begun.map_err(|error| not_begun(error, *consistency))?;
     let endpoint = backup.endpoint().to_owned();
@@ -95,7 +92,7 @@ async fn receive(args: &CreateArgs, progress: &mut Progress, io: &mut Io<'_>) ->
             file.write(&piece)?;
             if file.bytes / TOLD_EVERY > told {
                 told = file.bytes / TOLD_EVERY;
-                progress.detail(io, &human_size(file.bytes));
+                io.detail(&human_size(file.bytes));
             }
             continue;
         }

@@ -190,7 +190,7 @@ pub(super) fn warn(warnings: impl IntoIterator<Item = String>, io: &mut Io<'_>) 
     // After the output. If that can't be written, the command says so at its end.
     let _ = io.out.flush();
     for warning in warnings {
-        let _ = writeln!(io.err, "warning: {warning}");
+        io.note(&format!("warning: {warning}"));
     }
 }
 

@@ -18,7 +18,7 @@ use serde_json::json;
 use super::{ADD_TIMEOUT, LAG_INTERVAL, Newcomer, add, is_under_way};
 use crate::args::{ClientArgs, Format, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Progress};
+use crate::output::Io;
 
 pub(super) const HELP: &str = help!(
     "  kvorum serve --id 4 --http-addr 10.0.0.4:21001 --data-dir /var/lib/kvorum   (on the new machine)
@@ -63,9 +63,8 @@ enum Standing {
 }
 
 pub(super) async fn replace(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let mut progress = Progress::default();
-    let outcome = carry_out(args, &mut progress, io).await;
-    progress.clear(io);
+    let outcome = carry_out(args, io).await;
+    io.clear_progress();
     let (id, role) = outcome?;
     let role = if role == MemberRole::Voter { "voter" } else { "learner" };
     let text = format!("node {} is no member now, and node {id} at {} is a {role}", args.dead, args.addr);
@@ -73,11 +72,7 @@ pub(super) async fn replace(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(), F
 }
 
 /// Does what is missing; answers the new node's id and role.
-async fn carry_out(
-    args: &ReplaceArgs,
-    progress: &mut Progress,
-    io: &mut Io<'_>,
-) -> Result<(u64, MemberRole), Failure> {
+async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRole), Failure> {
     let ReplaceArgs { dead, addr, .. } = args;
     let client = args.client.client_within(ADD_TIMEOUT)?;
     let deadline = Instant::now() + args.client.timeout_or(ADD_TIMEOUT);
@@ -91,12 +86,12 @@ async fn carry_out(
             Standing::Votes(id) => id,
             Standing::Joining => {
                 if is_shown {
-                    progress.stage(io, &format!("adding the node at {addr}, which has to catch up"));
+                    io.stage(&format!("adding the node at {addr}, which has to catch up"));
                 }
                 let newcomer = Newcomer { id: args.id, addr, votes: false };
-                let id = add(&client, &newcomer, deadline, progress, io).await?;
+                let id = add(&client, &newcomer, deadline, io).await?;
                 if !std::mem::replace(&mut has_joined, true) && args.client.output != Format::Json {
-                    progress.clear(io);
+                    io.clear_progress();
                     io.line(&format!("node {id} at {addr} is a learner and has caught up"))?;
                     io.out.flush()?;
                 }
@@ -104,7 +99,7 @@ async fn carry_out(
             }
         };
         if is_shown {
-            progress.stage(io, &format!("removing node {dead}, and giving its place to node {id}"));
+            io.stage(&format!("removing node {dead}, and giving its place to node {id}"));
         }
         let left = deadline.saturating_duration_since(Instant::now());
         match client.with_timeout(left).replace(*dead, id).await {

@@ -62,11 +62,10 @@ pub(super) async fn carry(
     for alarm in &alarms {
         let kind = if alarm.kind == Alarm::CORRUPT { "CORRUPT" } else { "NOSPACE" };
         client.raise(kind, alarm.member_id).await?;
-        // Warnings are a courtesy: what was asked for is done.
-        let _ = writeln!(
-            io.err,
-            "warning: the alarm {kind} was raised when the snapshot was made, and is raised here too; `kvorum alarm disarm` ends it"
-        );
+        io.note(&format!(
+            "warning: the alarm {kind} was raised when the snapshot was made, and is raised here \
+             too; `kvorum alarm disarm` ends it"
+        ));
     }
     carried.alarms = alarms.len();
     if access.is_some_and(|auth| auth.enabled) {
@@ -82,10 +81,10 @@ async fn own(client: &Client, auth: Auth, io: &mut Io<'_>) -> Result<Option<Auth
     let other_user = users.iter().find(|name| auth.users.iter().all(|user| user.name != name.as_bytes()));
     let other_role = roles.iter().find(|name| auth.roles.iter().all(|role| role.name != name.as_bytes()));
     let Some(other) = other_user.or(other_role) else { return Ok(Some(auth)) };
-    let _ = writeln!(
-        io.err,
-        "warning: users and roles are not carried over: the cluster has {other}, which the snapshot has not; import into a cluster without users to restore them"
-    );
+    io.note(&format!(
+        "warning: users and roles are not carried over: the cluster has {other}, which the snapshot \
+         has not; import into a cluster without users to restore them"
+    ));
     Ok(None)
 }
 
@@ -103,10 +102,10 @@ async fn carry_role(client: &Client, role: &Role, io: &mut Io<'_>) -> Result<(),
     let name = name_of("role", &role.name)?;
     if name == MONITORING {
         if !role.permissions.is_empty() {
-            let _ = writeln!(
-                io.err,
-                "warning: the role {name} is built in and has no rights to keys; those of the snapshot are left out: give them to another role"
-            );
+            io.note(&format!(
+                "warning: the role {name} is built in and has no rights to keys; \
+                 those of the snapshot are left out: give them to another role"
+            ));
         }
         return Ok(());
     }

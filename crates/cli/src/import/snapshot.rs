@@ -66,12 +66,11 @@ pub(super) async fn import(
     if let Some(carried) = carried {
         io.line(&carried.summary())?;
     }
-    // Warnings are a courtesy: what was asked for is done.
     if leases > 0 {
-        let _ = writeln!(
-            io.err,
-            "warning: {leases} leases are not carried over; {detached} keys that had one stay until they are deleted"
-        );
+        io.note(&format!(
+            "warning: {leases} leases are not carried over; {detached} keys that had one stay \
+             until they are deleted"
+        ));
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use kvorum_client::{Client, Error, MemberRole, Members, NodeRole};
 
 use super::plan::Plan;
 use crate::failure::{Exit, Failure, exit_of};
-use crate::output::{Io, Progress};
+use crate::output::Io;
 
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,24 +24,19 @@ const POLL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// The obstacle, if it cannot be overcome or takes longer than a minute.
-pub(super) async fn form(
-    plan: &Plan,
-    client: &Client,
-    progress: &mut Progress,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
+pub(super) async fn form(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut waiting_for = String::new();
     let steps = async {
-        progress.stage(io, "waiting for the nodes to answer");
+        io.stage("waiting for the nodes to answer");
         for node in plan.nodes() {
             waiting_for = format!("node {} to answer", node.id());
             until(&client.only(node.addr())?, Probe::Health, &mut waiting_for).await;
         }
-        let client = initialised(plan, client, progress, io).await?;
+        let client = initialised(plan, client, io).await?;
         "the cluster to choose a leader".clone_into(&mut waiting_for);
-        progress.stage(io, "waiting for the cluster to choose a leader");
-        reconcile(plan, &client, progress, &mut waiting_for, io).await?;
-        progress.stage(io, "waiting for the nodes to be ready");
+        io.stage("waiting for the cluster to choose a leader");
+        reconcile(plan, &client, &mut waiting_for, io).await?;
+        io.stage("waiting for the nodes to be ready");
         for node in plan.nodes() {
             waiting_for = format!("node {} to be ready", node.id());
             until(&client.only(node.addr())?, Probe::Ready, &mut waiting_for).await;
@@ -82,12 +77,7 @@ async fn until(client: &Client, probe: Probe, waiting_for: &mut String) {
 
 /// A client for the nodes that belong to a cluster. Forms one of the first node
 /// alone if none does.
-async fn initialised(
-    plan: &Plan,
-    client: &Client,
-    progress: &mut Progress,
-    io: &mut Io<'_>,
-) -> Result<Client, Failure> {
+async fn initialised(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<Client, Failure> {
     let asked = plan.nodes().iter().map(|node| async {
         let status = client.only(node.addr())?.with_timeout(CALL_TIMEOUT).status().await?;
         if status.node_id != node.id() {
@@ -107,7 +97,7 @@ async fn initialised(
         members.extend(initialised.then_some(addr));
     }
     if members.is_empty() {
-        progress.stage(io, "forming a new cluster");
+        io.stage("forming a new cluster");
         let first = plan.nodes().first().map(super::plan::NodePlan::addr).unwrap_or_default();
         match client.only(first)?.with_timeout(CALL_TIMEOUT).init(&[]).await {
             // An unknown outcome shows in what the cluster says next.
@@ -129,7 +119,6 @@ fn narrowed(client: &Client, addrs: &[&str]) -> Result<Client, Failure> {
 async fn reconcile(
     plan: &Plan,
     client: &Client,
-    progress: &mut Progress,
     waiting_for: &mut String,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
@@ -149,12 +138,12 @@ async fn reconcile(
             Step::Wait => Ok(()),
             Step::Add(id, addr) => {
                 *waiting_for = format!("node {id} to join");
-                progress.stage(io, &format!("adding node {id}"));
+                io.stage(&format!("adding node {id}"));
                 client.add_member(id, &addr).await
             }
             Step::Vote(voters) => {
                 "all nodes to become voters".clone_into(waiting_for);
-                progress.stage(io, "making all nodes voters");
+                io.stage("making all nodes voters");
                 client.change_membership(&voters).await
             }
         };

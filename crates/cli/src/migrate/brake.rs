@@ -101,8 +101,7 @@ impl Brake {
                 told = "warning: the old cluster still takes no writes; `etcdctl alarm disarm` lets it go on";
             }
         }
-        // There is nowhere left to say that standard error is gone.
-        let _ = writeln!(io.err, "{told}");
+        io.note(told);
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::side::{MIGRATION, Side};
 use crate::failure::Failure;
-use crate::output::{Io, Progress, human_size};
+use crate::output::{Io, human_size};
 
 /// For its owner alone: it holds all data.
 const MODE: u32 = 0o600;
@@ -56,20 +56,15 @@ impl Saved {
 }
 
 /// Saves a copy of the old cluster as `path`, which must not be there yet.
-pub(super) async fn save(
-    old: &Side,
-    path: &Path,
-    progress: &mut Progress,
-    io: &mut Io<'_>,
-) -> Result<Saved, Failure> {
+pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Saved, Failure> {
     if path.symlink_metadata().is_ok() {
         let message = format!("{} is there already", path.display());
         return Err(Failure::failed("output", message).hint("remove it, or name another file"));
     }
-    progress.stage(io, "copying the old cluster");
+    io.stage("copying the old cluster");
     let sent = Temporary::create(path, "part")?;
-    receive(old, &sent, progress, io).await?;
-    progress.stage(io, "leaving out leases");
+    receive(old, &sent, io).await?;
+    io.stage("leaving out leases");
     let made = Temporary::create(path, "new")?;
     let revision = without_leases(&sent, &made).await?;
     let bytes = made.file.metadata().map_err(|error| Failure::cannot_write(&made.path, error))?.len();
@@ -108,12 +103,7 @@ impl Drop for Temporary {
     }
 }
 
-async fn receive(
-    old: &Side,
-    sent: &Temporary,
-    progress: &mut Progress,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
+async fn receive(old: &Side, sent: &Temporary, io: &mut Io<'_>) -> Result<(), Failure> {
     let failed = |status: Status| old.failure(&status);
     let mut pieces = old.snapshot().await.map_err(failed)?;
     let (mut bytes, mut told) = (0, 0);
@@ -123,7 +113,7 @@ async fn receive(
         if bytes / TOLD_EVERY > told {
             told = bytes / TOLD_EVERY;
             let whole = human_size(bytes + piece.remaining_bytes);
-            progress.detail(io, &format!("{} of {whole}", human_size(bytes)));
+            io.detail(&format!("{} of {whole}", human_size(bytes)));
         }
     }
     Ok(())

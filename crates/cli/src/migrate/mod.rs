@@ -36,7 +36,7 @@ use self::side::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
 use crate::args::{Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::login::LoginArgs;
-use crate::output::{Io, Progress, counted};
+use crate::output::{Io, counted};
 use crate::signals::StopSignals;
 
 /// How long a cluster that should be there may take to answer for the first time.
@@ -145,16 +145,15 @@ pub(crate) async fn migrate(args: MigrateArgs, io: &mut Io<'_>) -> Result<(), Fa
     args.login.ask(io)?;
     let (old, new) = args.sides()?;
     let mut stop = StopSignals::new()?;
-    let mut progress = Progress::default();
     let mut brake = Brake::new(!args.no_alarms);
     let phase = Mutex::new(Phase::Equal);
-    let run = Run { args: &args, old: &old, brake: &mut brake, progress: &mut progress, phase: &phase };
+    let run = Run { args: &args, old: &old, brake: &mut brake, phase: &phase };
     let ended = tokio::select! {
         biased;
         _ = stop.next() => args.interrupted(*phase.lock().expect(NO_PANIC)),
         ended = Box::pin(run.carry_out(new.as_ref(), io)) => ended,
     };
-    progress.clear(io);
+    io.clear_progress();
     if ended.is_err() {
         brake.release(&old, io).await;
     }
@@ -185,7 +184,6 @@ struct Run<'a> {
     args: &'a MigrateArgs,
     old: &'a Arc<Side>,
     brake: &'a mut Brake,
-    progress: &'a mut Progress,
     phase: &'a Mutex<Phase>,
 }
 
@@ -197,8 +195,8 @@ impl Run<'_> {
             // From before the copy on, so that nothing is missing between the two.
             let revision = self.old_revision().await?;
             feed = new.map(|_| Feed::start(Arc::clone(self.old), revision + 1));
-            let saved = copy::save(self.old, path, self.progress, io).await?;
-            self.progress.clear(io);
+            let saved = copy::save(self.old, path, io).await?;
+            io.clear_progress();
             io.done(self.args.format(), &saved.text(), &saved.json())?;
             io.out.flush()?;
             saved_revision = Some(saved.revision);
@@ -208,27 +206,27 @@ impl Run<'_> {
         Brake::refuse_unfit(new, old_id).await?;
         let mut feed = feed.unwrap_or_else(|| Feed::start(Arc::clone(self.old), replay.revision + 1));
 
-        self.progress.stage(io, "catching up with the old cluster");
+        io.stage("catching up with the old cluster");
         let revision = self.old_revision().await?;
-        replay.reach(revision, &mut feed, self.progress, io).await?;
-        self.progress.stage(io, "comparing all keys");
+        replay.reach(revision, &mut feed, io).await?;
+        io.stage("comparing all keys");
         self.compare(Comparison::of_values(), &mut replay, &mut feed, io).await?;
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
         if self.args.hand_over {
             let done = self.hand_over(&mut replay, &mut feed, io).await?;
-            self.progress.clear(io);
+            io.clear_progress();
             return self.tell(&done, io);
         }
         let keys = count_keys(new, revision).await?;
-        self.progress.clear(io);
+        io.clear_progress();
         let text = format!("equal at revision {revision}: {}", counted(keys, "key"));
         io.done(self.args.format(), &text, &json!({ "equal_at": revision, "keys": keys }))?;
         io.out.flush()?;
-        self.progress.stage(io, "following the old cluster until Ctrl-C");
+        io.stage("following the old cluster until Ctrl-C");
         self.enter(Phase::Follow);
         loop {
             replay.repeat(&mut feed).await?;
-            self.progress.detail(io, &format!("revision {}", replay.revision));
+            io.detail(&format!("revision {}", replay.revision));
         }
     }
 
@@ -248,7 +246,7 @@ impl Run<'_> {
         saved_revision: Option<i64>,
         io: &mut Io<'_>,
     ) -> Result<Replay<'n>, Failure> {
-        self.progress.stage(io, "waiting for the new cluster");
+        io.stage("waiting for the new cluster");
         let revision = loop {
             match new.revision(FIRST_PATIENCE).await {
                 Ok(revision) => break revision,
@@ -290,9 +288,9 @@ impl Run<'_> {
         io: &mut Io<'_>,
     ) -> Result<Comparison, Failure> {
         while let Some(page) = comparison.ask(self.old, None).await? {
-            replay.reach(page.revision, feed, self.progress, io).await?;
+            replay.reach(page.revision, feed, io).await?;
             comparison.check(page, replay.new).await?;
-            self.progress.detail(io, &format!("{} so far", counted(comparison.keys, "key")));
+            io.detail(&format!("{} so far", counted(comparison.keys, "key")));
         }
         Ok(comparison)
     }
@@ -309,7 +307,7 @@ impl Run<'_> {
         loop {
             let revision = self.old_revision().await?;
             let left = revision - replay.revision;
-            replay.reach(revision, feed, self.progress, io).await?;
+            replay.reach(revision, feed, io).await?;
             if left <= FEW_CHANGES || left >= last {
                 return Ok(revision);
             }
@@ -327,22 +325,22 @@ impl Run<'_> {
         let old: &Side = self.old;
         let new = replay.new;
         let of_old = |status: Status| old.failure(&status);
-        self.progress.stage(io, "stopping the old cluster");
+        io.stage("stopping the old cluster");
         let revision = self.brake.end_puts(old).await.map_err(of_old)?;
-        replay.reach(revision, feed, self.progress, io).await?;
-        self.progress.stage(io, "comparing all keys once more");
+        replay.reach(revision, feed, io).await?;
+        io.stage("comparing all keys once more");
         let comparison = self.compare(Comparison::of_revisions(), replay, feed, io).await?;
         let leases = leases::read(old, comparison.leased).await.map_err(of_old)?;
         let carried = access::carry(old, new).await;
         let without_password = carried.unwrap_or_else(|status| {
             // Keys are what counts now, and users can be changed later.
-            self.progress.clear(io);
+            io.clear_progress();
             let why = status.message();
-            let _ = writeln!(io.err, "warning: not all users and roles are carried over: {why}");
+            io.note(&format!("warning: not all users and roles are carried over: {why}"));
             Vec::new()
         });
         let revision = self.brake.end_changes(old).await.map_err(of_old)?;
-        replay.reach(revision, feed, self.progress, io).await?;
+        replay.reach(revision, feed, io).await?;
         if !self.brake.raises_alarms && self.old_revision().await? != revision {
             let message = "the old cluster is still written to";
             return Err(Failure::new(Exit::ConditionFailed, MIGRATION, message)
@@ -350,7 +348,7 @@ impl Run<'_> {
         }
         // Deletions went on after the comparison.
         let keys = count_keys(new, revision).await?;
-        self.progress.stage(io, "granting leases");
+        io.stage("granting leases");
         self.enter(Phase::GrantLeases);
         let count = leases.len() as u64;
         leases::grant(new, leases).await.map_err(|status| new.failure(&status).hint(BEGIN_ANEW))?;

@@ -22,7 +22,7 @@ use tonic::Status;
 use super::feed::{Change, Feed};
 use super::side::{BEGIN_ANEW, MIGRATION, Side, revision_of};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Progress};
+use crate::output::Io;
 
 /// How many operations stand side by side. Servers count the lists that are in one another together, and
 /// take 128 unless they are told otherwise: three lists of these, which hold 74,088 operations.
@@ -82,14 +82,13 @@ impl<'a> Replay<'a> {
         &mut self,
         revision: i64,
         feed: &mut Feed,
-        progress: &mut Progress,
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
         while self.revision < revision {
             let before = self.revision;
             self.repeat(feed).await?;
             if self.revision / TOLD_EVERY > before / TOLD_EVERY {
-                progress.detail(io, &format!("revision {} of {revision}", self.revision));
+                io.detail(&format!("revision {} of {revision}", self.revision));
             }
         }
         Ok(())

@@ -96,7 +96,7 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if form != Format::Json {
         io.out.flush()?;
         // The output holds differences alone, so that it can be piped on.
-        let _ = writeln!(io.err, "{}", printer.summary());
+        io.note(&printer.summary());
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
     };
     if let Some(note) = note {
         io.out.flush()?;
-        let _ = writeln!(io.err, "{note}");
+        io.note(note);
     }
     Ok(())
 }

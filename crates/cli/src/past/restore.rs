@@ -19,7 +19,7 @@ use super::write::{Part, Writer};
 use crate::args::{ClientArgs, ConnectionArgs, Format, bytes};
 use crate::failure::{Exit, Failure};
 use crate::moment::Moment;
-use crate::output::{Io, Progress, Streams, counted, escape};
+use crate::output::{Io, Streams, counted, escape};
 use crate::signals::StopSignals;
 
 /// Keys that were left alone and are named in a text.
@@ -126,10 +126,9 @@ pub(crate) async fn put_back(args: PutBackArgs, io: &mut Io<'_>) -> Result<(), F
     let mut writer = Writer::new(&client);
     if goes_on {
         let mut stop = StopSignals::new()?;
-        let mut progress = Progress::default();
         let states = (&now, &past);
-        let end = write(&mut writer, states, &args.prefix, count, &mut stop, &mut progress, io).await;
-        progress.clear(io);
+        let end = write(&mut writer, states, &args.prefix, count, &mut stop, io).await;
+        io.clear_progress();
         end.map_err(|failure| broken_off(failure, &writer, count, &past))?;
     }
     printer.end(io, told(&writer, args.dry_run))?;
@@ -143,10 +142,7 @@ pub(crate) async fn put_back(args: PutBackArgs, io: &mut Io<'_>) -> Result<(), F
     if writer.without_lease > 0 && form != Format::Json {
         io.out.flush()?;
         let lost = writer.without_lease;
-        let _ = writeln!(
-            io.err,
-            "warning: {lost} of the keys had a lease that has ended, and came back without it"
-        );
+        io.note(&format!("warning: {lost} of the keys had a lease that has ended, and came back without it"));
     }
     if writer.left_alone == 0 { Ok(()) } else { Err(left_alone(&writer)) }
 }
@@ -169,19 +165,16 @@ async fn write(
     prefix: &Bytes,
     count: u64,
     stop: &mut StopSignals,
-    progress: &mut Progress,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    if io.err_is_terminal {
-        progress.stage(io, "putting back");
-    }
+    io.stage_on_terminal("putting back");
     let mut comparison = Comparison::open(now, past, prefix, false).await?;
     while let Some(found) = comparison.next().await? {
         for difference in found {
             writer.add(difference).await?;
             if writer.is_full() {
                 writer.write().await?;
-                progress.detail(io, &format!("{} of {count} keys", writer.written()));
+                io.detail(&format!("{} of {count} keys", writer.written()));
             }
         }
         // Between two writes, so that the fate of each is known.

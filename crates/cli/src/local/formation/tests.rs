@@ -108,7 +108,7 @@ async fn a_new_cluster_forms_once_and_a_formed_one_is_left_alone() {
     let client = Client::builder().endpoints(addrs.iter().copied()).build().unwrap();
     for _ in 0..2 {
         let mut captured = Captured::default();
-        form(&plan, &client, &mut Progress::default(), &mut captured.io()).await.unwrap();
+        form(&plan, &client, &mut captured.io()).await.unwrap();
         assert!(captured.err().contains("waiting for the nodes to answer"));
     }
     let calls = cluster.lock().unwrap().calls.clone();
@@ -128,6 +128,6 @@ async fn a_stranger_at_a_node_s_port_is_refused() {
     let plan = Plan::at(Path::new("d"), &[node.addr()]);
     let client = Client::builder().endpoints([node.addr()]).build().unwrap();
     let mut captured = Captured::default();
-    let failure = form(&plan, &client, &mut Progress::default(), &mut captured.io()).await.unwrap_err();
+    let failure = form(&plan, &client, &mut captured.io()).await.unwrap_err();
     assert!(message(&failure).contains("node 9 answers"), "{}", message(&failure));
 }
