@@ -2,8 +2,9 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use kvorum_client::Alarm;
+use serde::Serialize;
 
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::Io;
 
@@ -74,31 +75,21 @@ impl AlarmArgs {
 }
 
 pub(crate) async fn alarm(args: AlarmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let json = |answer: serde_json::Result<String>| answer.expect("plain fields have a JSON form");
     match args.action {
         AlarmAction::List { client } => {
             let raised = client.client()?.alarms().await?;
-            match client.output {
-                Format::Json => io.line(&json(serde_json::to_string(&raised))),
-                form @ (Format::Text | Format::Table) => print(form, "", &raised.alarms, io),
-            }
+            print("", &raised.alarms, &raised, io)
         }
         AlarmAction::Disarm { alarm, member, client } => {
             let done = client.client()?.disarm(alarm.map(AlarmKind::name), member).await?;
-            match client.output {
-                Format::Json => io.line(&json(serde_json::to_string(&done))),
-                form @ (Format::Text | Format::Table) => print(form, "disarmed ", &done.disarmed, io),
-            }
+            print("disarmed ", &done.disarmed, &done, io)
         }
     }
 }
 
-fn print(form: Format, before: &str, alarms: &[Alarm], io: &mut Io<'_>) -> Result<(), Failure> {
-    if form == Format::Table {
-        let rows = alarms.iter().map(|it| vec![it.alarm.clone(), it.member_id.to_string()]).collect();
-        return io.rows(form, &["ALARM", "MEMBER"], rows);
-    }
-    alarms.iter().try_for_each(|it| io.line(&format!("{before}{} of member {}", it.alarm, it.member_id)))
+fn print(before: &str, alarms: &[Alarm], json: &impl Serialize, io: &mut Io<'_>) -> Result<(), Failure> {
+    let line = |it: &Alarm| format!("{before}{} of member {}", it.alarm, it.member_id);
+    io.list(alarms, json, line, &["ALARM", "MEMBER"], |it| vec![it.alarm.clone(), it.member_id.to_string()])
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub(crate) enum Format {
     Table,
 }
 
-/// The form of what is printed, for commands that speak to no node.
+/// The options for the form of what is printed.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OutputArgs {
     /// The form of what is printed
@@ -171,25 +171,20 @@ pub struct ConnectionArgs {
 pub(crate) struct ClientArgs {
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
-    /// The form of what is printed
-    #[arg(
-        short,
-        long,
-        value_enum,
-        value_name = "FORM",
-        default_value_t,
-        default_value_if("json", ArgPredicate::IsPresent, "json")
-    )]
-    pub(crate) output: Format,
-    /// The same as -o json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
 }
 
 impl ClientArgs {
-    /// For a command that has its own option for the form of what is printed.
-    pub(crate) fn new(connection: ConnectionArgs, output: Format) -> Self {
-        Self { connection, output, json: false }
+    /// For a command that has its own option for JSON.
+    pub(crate) fn new(connection: ConnectionArgs, json: bool) -> Self {
+        let form = if json { Format::Json } else { Format::Text };
+        Self { connection, output: OutputArgs { form, json } }
+    }
+
+    /// These options if the command speaks to the cluster, and in any case the form of what is printed.
+    pub(crate) fn used_if(&self, asks_nodes: bool) -> (Option<&Self>, Format) {
+        (asks_nodes.then_some(self), self.output.form)
     }
 
     /// Whether the caller has a certificate, by which it may log in.
@@ -199,35 +194,28 @@ impl ClientArgs {
 
     /// A client for the endpoints, with the usual time limit.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        self.connection.client_within(kvorum_client::DEFAULT_TIMEOUT)
-    }
-
-    /// A client whose time limit is `default` unless the user set one.
-    pub(crate) fn client_within(&self, default: Duration) -> Result<Client, Failure> {
-        self.connection.client_within(default)
+        self.client_within(kvorum_client::DEFAULT_TIMEOUT)
     }
 
     /// The time limit.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.connection.timeout.unwrap_or(default)
     }
-}
 
-impl ConnectionArgs {
     /// A client whose time limit is `default` unless the user set one.
-    fn client_within(&self, default: Duration) -> Result<Client, Failure> {
+    pub(crate) fn client_within(&self, default: Duration) -> Result<Client, Failure> {
+        let ConnectionArgs { endpoints, tls, login, secret, .. } = &self.connection;
         let mut builder = Client::builder()
-            .endpoints(&self.endpoints)
-            .timeout(self.timeout.unwrap_or(default))
+            .endpoints(endpoints)
+            .timeout(self.timeout_or(default))
             .patience_when_unreachable(PATIENCE);
-        if let Some(secret) = self.secret.read()?.or_else(|| found_secret(&self.endpoints)) {
+        if let Some(secret) = secret.read()?.or_else(|| found_secret(endpoints)) {
             builder = builder.cluster_secret(secret);
         }
-        let tls = self.tls.tls().map_err(Failure::usage)?;
-        if let Some(tls) = tls {
+        if let Some(tls) = tls.tls().map_err(Failure::usage)? {
             builder = builder.tls(tls);
         }
-        Ok(self.login.show(builder)?.build()?)
+        Ok(login.show(builder)?.build()?)
     }
 }
 

@@ -119,12 +119,12 @@ pub(crate) async fn auth(args: AuthArgs, io: &mut Io<'_>) -> Result<(), Failure>
         AuthAction::Disable { client } => {
             client.client()?.auth_disable().await?;
             let text = "authentication is disabled: everybody may do everything";
-            io.done(client.output, text, &json!({ "enabled": false }))
+            io.done(text, &json!({ "enabled": false }))
         }
         AuthAction::Status { client } => {
             let status = client.client()?.auth_status().await?;
             let text = if status.enabled { "enabled" } else { "disabled" };
-            io.done(client.output, text, &json!({ "enabled": status.enabled, "revision": status.revision }))
+            io.done(text, &json!({ "enabled": status.enabled, "revision": status.revision }))
         }
         AuthAction::Can { name, right, key, prefix, client } => {
             let right = match right {
@@ -139,7 +139,7 @@ pub(crate) async fn auth(args: AuthArgs, io: &mut Io<'_>) -> Result<(), Failure>
                 [role] => format!("yes, by the role {role}"),
                 roles => format!("yes, by the roles {} together", roles.join(", ")),
             };
-            io.done(client.output, &text, &json!({ "allowed": found.allowed, "roles": found.roles }))?;
+            io.done(&text, &json!({ "allowed": found.allowed, "roles": found.roles }))?;
             if found.allowed { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
         }
     }
@@ -156,7 +156,7 @@ async fn enable(new_password: &NewPasswordArgs, args: &ClientArgs, io: &mut Io<'
             return Err(Failure::failed("auth_enabled", message)
                 .hint("set another one with `kvorum user passwd root`"));
         }
-        return io.done(args.output, "authentication is enabled already", &json!({ "enabled": true }));
+        return io.done("authentication is enabled already", &json!({ "enabled": true }));
     }
     let roles = match client.user_roles(ROOT).await {
         Ok(roles) => {
@@ -190,7 +190,7 @@ async fn enable(new_password: &NewPasswordArgs, args: &ClientArgs, io: &mut Io<'
   export KVORUM_USER=root
   kvorum role add NAME; kvorum role grant NAME readwrite PREFIX --prefix
   kvorum user add NAME; kvorum user grant NAME ROLE";
-    io.done(args.output, text, &json!({ "enabled": true }))
+    io.done(text, &json!({ "enabled": true }))
 }
 
 #[cfg(test)]

@@ -154,26 +154,15 @@ enum BackupAction {
 }
 
 impl BackupArgs {
-    /// How it speaks to the cluster; `None` if it does not.
-    pub(crate) fn client(&self) -> Option<&ClientArgs> {
+    /// The options by which it speaks to the cluster, if it does, and the form of what is printed.
+    pub(crate) fn options(&self) -> (Option<&ClientArgs>, Format) {
         match &self.action {
-            BackupAction::Create(args) => Some(&args.client),
-            BackupAction::Status(args) => args.asks_nodes().then_some(&args.client),
-            BackupAction::Verify { .. }
-            | BackupAction::List { .. }
-            | BackupAction::Prune { .. }
-            | BackupAction::Confirm(_) => None,
-        }
-    }
-
-    pub(crate) fn format(&self) -> Format {
-        match &self.action {
-            BackupAction::Create(args) => args.client.output,
-            BackupAction::Status(args) => args.client.output,
-            BackupAction::Confirm(args) => args.output.form,
+            BackupAction::Create(args) => args.client.used_if(true),
+            BackupAction::Status(args) => args.client.used_if(args.from.is_none()),
             BackupAction::Verify { output, .. }
             | BackupAction::List { output, .. }
-            | BackupAction::Prune { output, .. } => output.form,
+            | BackupAction::Prune { output, .. }
+            | BackupAction::Confirm(ConfirmArgs { output, .. }) => (None, output.form),
         }
     }
 }
@@ -181,11 +170,11 @@ impl BackupArgs {
 pub(crate) async fn backup(args: BackupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     match args.action {
         BackupAction::Create(args) => create::create(&args, io).await,
-        BackupAction::Verify { files, output } => verify(&files, output.form, io),
-        BackupAction::List { path, output } => folder::list(&path, output.form, io),
-        BackupAction::Prune { folder, keep, keep_days, dry_run, output } => {
+        BackupAction::Verify { files, .. } => verify(&files, io),
+        BackupAction::List { path, .. } => folder::list(&path, io),
+        BackupAction::Prune { folder, keep, keep_days, dry_run, .. } => {
             let keep = Keep { newest: keep, days: keep_days };
-            folder::prune(&folder, keep, dry_run, output.form, io)
+            folder::prune(&folder, keep, dry_run, io)
         }
         BackupAction::Status(args) => status::status(&args, io).await,
         BackupAction::Confirm(args) => confirm::confirm(&args, io).await,
@@ -236,7 +225,7 @@ impl Stored {
     }
 }
 
-fn verify(files: &[PathBuf], form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
     let (mut whole, mut unproven, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     for path in files {
         match kvorum_backup::verify(path) {
@@ -257,14 +246,14 @@ fn verify(files: &[PathBuf], form: Format, io: &mut Io<'_>) -> Result<(), Failur
             Err(error) => failures.push(unusable(&error)),
         }
     }
-    if form == Format::Json {
+    if io.is_json() {
         let whole: Vec<_> = whole.iter().map(Stored::json).collect();
-        io.line(&json!({ "backups": whole }).to_string())?;
+        io.json(&json!({ "backups": whole }))?;
     } else if !whole.is_empty() {
-        io.rows(form, &COLUMNS, whole.iter().map(Stored::row).collect())?;
+        io.rows(&COLUMNS, whole.iter().map(Stored::row))?;
     }
     folder::warn(unproven, io);
-    end(&failures, form, io)
+    end(&failures, io)
 }
 
 fn unusable(error: &ReadError) -> Failure {
@@ -272,11 +261,10 @@ fn unusable(error: &ReadError) -> Failure {
 }
 
 /// Ends a command that goes on after a failure, by telling all of them after its output.
-fn end(failures: &[Failure], form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+fn end(failures: &[Failure], io: &mut Io<'_>) -> Result<(), Failure> {
     io.out.flush()?;
     for failure in failures {
-        // There is nowhere else to say it.
-        let _ = failure.print(io.err, form);
+        io.report(failure);
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::Quiet(Exit::Failed)) }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::Io;
 
@@ -29,11 +29,8 @@ pub struct BumpArgs {
 
 pub(crate) async fn bump_revision(args: BumpArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let revision = args.client.client()?.bump_revision(args.revision).await?;
-    match args.client.output {
-        Format::Json => io.line(&json!({ "revision": revision }).to_string()),
-        Format::Text => io.line(&format!("revisions go on from {revision}")),
-        Format::Table => io.rows(Format::Table, &["REVISION"], vec![vec![revision.to_string()]]),
-    }
+    let text = format!("revisions go on from {revision}");
+    io.record(&text, &json!({ "revision": revision }), ["REVISION"], [&revision])
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::args::{Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, or_dash};
+use crate::output::{Io, Object, or_dash};
 use store::{AUTHORITY, cannot, failure};
 pub(crate) use store::{Owner, Signed, Store};
 
@@ -178,13 +178,13 @@ fn is_host(text: &str) -> bool {
 pub(crate) fn cert(args: CertArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     match args.action {
         None => make(args.make, io),
-        Some(CertAction::Show { files, ends_within, output }) => show(&files, ends_within, output.form, io),
-        Some(CertAction::Revoke { files, out, output }) => revoke(&files, &out, output.form, io),
+        Some(CertAction::Show { files, ends_within, .. }) => show(&files, ends_within, io),
+        Some(CertAction::Revoke { files, out, .. }) => revoke(&files, &out, io),
     }
 }
 
 fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let MakeArgs { nodes, mut clients, out, days, overwrite, output } = args;
+    let MakeArgs { nodes, mut clients, out, days, overwrite, .. } = args;
     if nodes.is_empty() && clients.is_empty() {
         let hint = "name the nodes, as in: kvorum cert --node kv1=10.0.0.1 --node kv2=10.0.0.2";
         return Err(Failure::usage("no certificate is asked for").hint(hint));
@@ -200,8 +200,8 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return Err(Failure::usage(format!("{} is named twice, and has one certificate", twice.name)));
     }
     let signed = store.sign(owners, days, overwrite)?;
-    if output.form == Format::Json {
-        return io.line(&made_json(&store, &signed).to_string());
+    if io.is_json() {
+        return io.json(&made_json(&store, &signed));
     }
     let mut rows = Vec::new();
     if is_first {
@@ -218,7 +218,7 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         rows.push(row(certificate, &what, whom, &days.to_string()));
         rows.push(row(key, "its key", whom, ""));
     }
-    io.rows(output.form, &["FILE", "IS FOR", "GIVE IT TO", "DAYS"], rows)?;
+    io.rows(&["FILE", "IS FOR", "GIVE IT TO", "DAYS"], rows)?;
     next_steps(&store, &signed, io)
 }
 
@@ -290,7 +290,7 @@ fn read(path: &Path) -> Result<String, Failure> {
     std::fs::read_to_string(path).map_err(|error| cannot("read", path, &error))
 }
 
-fn show(files: &[PathBuf], ends_within: Option<u32>, form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+fn show(files: &[PathBuf], ends_within: Option<u32>, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut found = Vec::new();
     for path in files {
         let facts = Facts::read(&read(path)?);
@@ -298,9 +298,9 @@ fn show(files: &[PathBuf], ends_within: Option<u32>, form: Format, io: &mut Io<'
         found.extend(facts.into_iter().map(|facts| (path, facts)));
     }
     let ends = |facts: &Facts| facts.end.map(|end| end.date().to_string());
-    if form == Format::Json {
+    if io.is_json() {
         let shown = found.iter().map(|(path, facts)| {
-            let mut shown = json!({
+            let shown = json!({
                 "file": path,
                 "purpose": purpose(facts),
                 "name": facts.name,
@@ -309,12 +309,10 @@ fn show(files: &[PathBuf], ends_within: Option<u32>, form: Format, io: &mut Io<'
                 "ends": ends(facts),
                 "days": facts.days(),
             });
-            if let (Purpose::Revocations(count), Some(shown)) = (facts.purpose, shown.as_object_mut()) {
-                shown.insert("revoked".to_owned(), count.into());
-            }
-            shown
+            let revoked = if let Purpose::Revocations(count) = facts.purpose { Some(count) } else { None };
+            Object::new(shown).some("revoked", revoked)
         });
-        io.line(&json!({ "certificates": shown.collect::<Vec<_>>() }).to_string())?;
+        io.json(&json!({ "certificates": shown.collect::<Vec<_>>() }))?;
     } else {
         let rows = found.iter().map(|(path, facts)| {
             let days =
@@ -334,7 +332,7 @@ fn show(files: &[PathBuf], ends_within: Option<u32>, form: Format, io: &mut Io<'
                 or_dash(days),
             ]
         });
-        io.rows(form, &["FILE", "IS FOR", "KNOWN AS", "SIGNED BY", "ENDS", "DAYS"], rows.collect())?;
+        io.rows(&["FILE", "IS FOR", "KNOWN AS", "SIGNED BY", "ENDS", "DAYS"], rows)?;
     }
     let is_near =
         |limit: u32| found.iter().any(|(_, facts)| facts.days().is_some_and(|days| days < limit.into()));
@@ -350,7 +348,7 @@ fn purpose(facts: &Facts) -> &'static str {
     }
 }
 
-fn revoke(files: &[PathBuf], out: &Path, form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+fn revoke(files: &[PathBuf], out: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
     let certificates = files.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
     let store = Store::open(out)?;
     if store.is_new() {
@@ -363,7 +361,7 @@ fn revoke(files: &[PathBuf], out: &Path, form: Format, io: &mut Io<'_>) -> Resul
         "{shown} takes {} back; give it to every node (--client-crl-file, --peer-client-crl-file)",
         if files.len() == 1 { "the certificate" } else { "the certificates" }
     );
-    io.done(form, &text, &json!({ "list": list, "revoked": files }))
+    io.done(&text, &json!({ "list": list, "revoked": files }))
 }
 
 #[cfg(test)]

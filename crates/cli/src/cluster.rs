@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use kvorum_client::{Client, Error, Member, MemberRole};
 use serde_json::json;
 
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, or_dash};
 use replace::ReplaceArgs;
@@ -185,36 +185,35 @@ pub(crate) async fn member(args: MemberArgs, io: &mut Io<'_>) -> Result<(), Fail
             added?;
             if promote {
                 let text = format!("node {id} has caught up and is a voter");
-                return io.done(client.output, &text, &json!({ "id": id, "role": "voter" }));
+                return io.done(&text, &json!({ "id": id, "role": "voter" }));
             }
             // It may have had a vote before, which it keeps.
             let members = nodes.with_timeout(kvorum_client::DEFAULT_TIMEOUT).members().await;
             let has_vote = |member: &Member| member.id == id && member.role == MemberRole::Voter;
             if members.is_ok_and(|members| members.members.iter().any(has_vote)) {
                 let text = format!("node {id} is a voter already");
-                return io.done(client.output, &text, &json!({ "id": id, "role": "voter" }));
+                return io.done(&text, &json!({ "id": id, "role": "voter" }));
             }
             let next =
                 format!("learner {id} has caught up; make it a voter with `kvorum member promote {id}`");
-            io.done(client.output, &next, &json!({ "id": id, "role": "learner" }))
+            io.done(&next, &json!({ "id": id, "role": "learner" }))
         }
         MemberAction::Replace(args) => replace::replace(&args, io).await,
         MemberAction::Promote { id, client } => {
             client.client()?.promote(id).await?;
-            io.done(client.output, &format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
+            io.done(&format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
         }
         MemberAction::Remove { id, force, client } => {
             client.client()?.remove(id, force).await?;
-            io.done(client.output, &format!("node {id} is no member any more"), &json!({ "removed": id }))
+            io.done(&format!("node {id} is no member any more"), &json!({ "removed": id }))
         }
     }
 }
 
 async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let members = args.client()?.members().await?;
-    if args.output == Format::Json {
-        let json = serde_json::to_string(&members).expect("plain fields have a JSON form");
-        return io.line(&json);
+    if io.is_json() {
+        return io.json(&members);
     }
     let rows = members.members.into_iter().map(|member| {
         let role = match member.role {
@@ -232,7 +231,7 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             or_dash(member.lag),
         ]
     });
-    io.rows(args.output, &["ID", "ADDRESS", "ROLE", "LEADER", "REACHABLE", "LAG"], rows.collect())
+    io.rows(&["ID", "ADDRESS", "ROLE", "LEADER", "REACHABLE", "LAG"], rows)
 }
 
 /// A node that is to be a member.
@@ -304,7 +303,7 @@ async fn watched<T>(
 pub(crate) async fn leader(args: LeaderArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let LeaderAction::Transfer { id, client } = args.action;
     let leader = client.client()?.transfer_leader(id).await?;
-    io.done(client.output, &format!("node {leader} leads"), &json!({ "leader_id": leader }))
+    io.done(&format!("node {leader} leads"), &json!({ "leader_id": leader }))
 }
 
 pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -317,26 +316,26 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
             Err(error) => failures.push((endpoint, error)),
         }
     }
-    if args.client.output == Format::Json {
+    if io.is_json() {
         let snapshots: Vec<_> = rows
             .iter()
             .map(|(endpoint, built)| {
                 json!({ "endpoint": endpoint, "snapshot_id": built.snapshot_id, "log_id": built.log_id })
             })
             .collect();
-        io.line(&json!({ "snapshots": snapshots }).to_string())?;
+        io.json(&json!({ "snapshots": snapshots }))?;
     } else if !rows.is_empty() {
         let rows = rows.into_iter().map(|(endpoint, built)| {
             vec![endpoint.to_owned(), or_dash(built.log_id.map(|log_id| log_id.index)), built.snapshot_id]
         });
-        io.rows(args.client.output, &["ENDPOINT", "LOG INDEX", "SNAPSHOT"], rows.collect())?;
+        io.rows(&["ENDPOINT", "LOG INDEX", "SNAPSHOT"], rows)?;
     }
     // The output so far belongs before the error.
     io.out.flush()?;
     let mut exit = None;
     for (endpoint, error) in failures {
         let failure = Failure::from(error).at(endpoint);
-        let _ = failure.print(io.err, args.client.output);
+        io.report(&failure);
         exit = exit.or(Some(failure.exit()));
     }
     exit.map_or(Ok(()), |exit| Err(Failure::Quiet(exit)))
@@ -352,7 +351,7 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     client.init(&args.voters).await?;
     let voters = args.voters.len().max(1);
     let text = format!("a cluster of {voters} {} is formed", if voters == 1 { "voter" } else { "voters" });
-    io.done(args.client.output, &text, &json!({ "endpoint": endpoint, "voters": voters }))
+    io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))
 }
 
 #[cfg(test)]

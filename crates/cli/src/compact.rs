@@ -3,7 +3,7 @@
 use clap::Args;
 use kvorum_client::Error;
 
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::Io;
 
@@ -36,14 +36,8 @@ pub(crate) async fn compact(args: CompactArgs, io: &mut Io<'_>) -> Result<(), Fa
         let hint = "the space is given back by itself; there is nothing to repeat";
         Failure::hinted(error, goes_on.then_some(hint))
     })?;
-    match args.client.output {
-        Format::Json => io.line(&serde_json::to_string(&done).expect("plain fields have a JSON form")),
-        Format::Text => io.line(&format!("compacted up to revision {}", done.compacted_revision)),
-        Format::Table => {
-            let row = vec![done.compacted_revision.to_string(), done.revision.to_string()];
-            io.rows(Format::Table, &["COMPACTED REVISION", "REVISION"], vec![row])
-        }
-    }
+    let text = format!("compacted up to revision {}", done.compacted_revision);
+    io.record(&text, &done, ["COMPACTED REVISION", "REVISION"], [&done.compacted_revision, &done.revision])
 }
 
 #[cfg(test)]

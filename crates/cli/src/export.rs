@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Item, ListOptions, Range, Scan, insert_bytes};
-use serde_json::{Map, Value, json};
+use kvorum_client::{Item, ListOptions, Range, Scan};
+use serde_json::json;
 
 use crate::abandoned::remove_abandoned;
-use crate::args::{ClientArgs, Format, bytes, help};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, escape};
+use crate::output::{Io, Object, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum export --out backup.jsonl
@@ -74,25 +74,19 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
     let range = args.prefix.map_or(Range::All, |prefix| Range::Prefix(bytes(prefix)));
     let options = ListOptions { range, revision: args.revision, ..ListOptions::default() };
     let scan = args.client.client()?.scan(options);
-    let format = args.client.output;
     let exported = match &args.out {
         None => to_output(scan, io).await?,
         Some(path) => to_file(scan, path, io).await?,
     };
     let Exported { keys, leased, revision, gaps, .. } = exported;
     let summary = format!("exported {keys} keys at revision {}", revision.unwrap_or_default());
-    match (&args.out, format) {
-        (Some(_), Format::Json) => {
-            io.line(&json!({ "exported": keys, "leased": leased, "revision": revision }).to_string())?;
-        }
-        (Some(_), Format::Text | Format::Table) => io.line(&summary)?,
-        (None, Format::Json) => {}
+    if args.out.is_some() {
+        io.done(&summary, &json!({ "exported": keys, "leased": leased, "revision": revision }))?;
+    } else if !io.is_json() {
         // The output holds keys alone, so that it can be piped on.
-        (None, Format::Text | Format::Table) => {
-            io.note(&summary);
-        }
+        io.note(&summary);
     }
-    if leased > 0 && format != Format::Json {
+    if leased > 0 && !io.is_json() {
         io.note(&format!("warning: {leased} of the keys have a lease, which is not exported"));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }
@@ -103,15 +97,9 @@ fn incomplete(gaps: &[Gap]) -> Failure {
     let named: Vec<_> = gaps.iter().map(ToString::to_string).collect();
     let message = format!("no node can read all keys, and these are left out: {}", named.join("; "));
     let details = gaps.iter().map(|Gap { after, before }| {
-        let mut gap = Map::new();
-        for (name, key) in [("after", after), ("before", before)] {
-            if let Some(key) = key {
-                insert_bytes(&mut gap, name, key);
-            }
-        }
-        Value::from(gap)
+        Object::default().some_bytes("after", after.as_ref()).some_bytes("before", before.as_ref())
     });
-    let details = json!({ "left_out": details.collect::<Value>() });
+    let details = json!({ "left_out": details.collect::<Vec<_>>() });
     Failure::new(Exit::ConditionFailed, "damaged", message).with(details).hint(
         "a backup or an archive may have them: `kvorum restore --prefix` puts keys back; single keys between \
          these can be there for `kvorum get`",
@@ -244,10 +232,8 @@ impl Exported {
 
 fn write_lines(out: &mut (impl Write + ?Sized), page: &[Item]) -> io::Result<()> {
     for item in page {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", &item.key);
-        insert_bytes(&mut object, "value", item.value.as_deref().unwrap_or_default());
-        writeln!(out, "{}", Value::from(object))?;
+        let line = key_json(&item.key).bytes("value", item.value.as_deref().unwrap_or_default());
+        writeln!(out, "{}", json!(line))?;
     }
     Ok(())
 }

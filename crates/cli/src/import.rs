@@ -16,7 +16,7 @@ use clap::Args;
 use kvorum_client::{Client, Error, Operation};
 use serde_json::json;
 
-use crate::args::{ClientArgs, Format, LONG_TIMEOUT, help};
+use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
 use crate::output::Io;
 use lines::LineSource;
@@ -93,21 +93,15 @@ struct Imported {
 
 pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client_within(LONG_TIMEOUT)?;
-    let format = args.client.output;
     if let Some(path) = &args.etcd_snapshot {
-        return snapshot::import(&client, path, args.bump_revision, format, io).await;
+        return snapshot::import(&client, path, args.bump_revision, io).await;
     }
     let path = args.file.filter(|path| *path != *"-");
     let file =
         path.map(|path| File::open(&path).map_err(|error| Failure::cannot_read(&path, error))).transpose()?;
     let mut source = LineSource::new(file, args.from_line);
     let imported = run(&client, &mut source, args.from_line - 1, io).await?;
-    match format {
-        Format::Json => {
-            io.line(&json!({ "imported": imported.keys, "revision": imported.revision }).to_string())
-        }
-        Format::Text | Format::Table => io.line(&summary(&imported)),
-    }
+    io.done(&summary(&imported), &json!({ "imported": imported.keys, "revision": imported.revision }))
 }
 
 fn summary(imported: &Imported) -> String {

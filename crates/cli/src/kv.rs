@@ -7,13 +7,13 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{
     Client, Condition, DeleteOptions, Deleted, Error, Found, GetOptions, Item, Operation, OperationResult,
-    PutOptions, Range, Txn, TxnOptions, insert_bytes, new_idempotency_key,
+    PutOptions, Range, Txn, TxnOptions, Written, new_idempotency_key,
 };
-use serde_json::{Map, Value};
+use serde_json::json;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, cell, escape, item_json};
+use crate::output::{Io, Object, cell, escape, item_json};
 
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
@@ -122,7 +122,6 @@ fn condition(absent: bool, exists: bool, revision: Option<i64>) -> Option<Condit
 
 pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let format = args.client.output;
     let token = args.idempotency_key.unwrap_or_else(new_idempotency_key);
     let options = PutOptions {
         condition: condition(args.if_absent, args.if_exists, args.if_revision),
@@ -132,29 +131,11 @@ pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let value = value(args.value, args.file.as_deref(), io)?;
     let key = bytes(args.key);
     let done = client.put(&key, value, options).await.map_err(|error| Failure::of_write(error, &token))?;
-    match format {
-        Format::Text => {
-            let what = if done.created { "created".to_owned() } else { format!("version {}", done.version) };
-            io.line(&format!("revision {} ({what})", done.revision))
-        }
-        Format::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &key);
-            object.insert("revision".to_owned(), done.revision.into());
-            object.insert("created".to_owned(), done.created.into());
-            object.insert("version".to_owned(), done.version.into());
-            io.line(&Value::from(object).to_string())
-        }
-        Format::Table => {
-            let row = vec![
-                escape(&key),
-                done.revision.to_string(),
-                done.created.to_string(),
-                done.version.to_string(),
-            ];
-            io.rows(format, &["KEY", "REVISION", "CREATED", "VERSION"], vec![row])
-        }
-    }
+    let Written { revision, created, version } = done;
+    let what = if created { "created".to_owned() } else { format!("version {version}") };
+    let (text, json) = (format!("revision {revision} ({what})"), Object::new(json!(done)).bytes("key", &key));
+    let header = ["KEY", "REVISION", "CREATED", "VERSION"];
+    io.record(&text, &json, header, [&escape(&key), &revision, &created, &version])
 }
 
 fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Result<Bytes, Failure> {
@@ -178,36 +159,22 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         std::fs::write(path, &found.value).map_err(|error| Failure::cannot_write(path, error))?;
     }
     let show_value = args.write_to.is_none();
-    match args.client.output {
-        Format::Text if show_value => {
+    if io.format == Format::Text {
+        if show_value {
             io.out.write_all(&found.value)?;
-            if io.out_is_terminal {
-                io.line("")?;
-            }
-            Ok(())
         }
-        Format::Text => Ok(()),
-        Format::Json => io.line(&found_json(key, found, show_value).to_string()),
-        Format::Table => {
-            let shown = if show_value { cell(&found.value) } else { format!("{} bytes", found.value.len()) };
-            let row = vec![
-                escape(&key),
-                shown,
-                found.create_revision.to_string(),
-                found.mod_revision.to_string(),
-                found.version.to_string(),
-            ];
-            io.rows(Format::Table, &["KEY", "VALUE", "CREATED AT", "MODIFIED AT", "VERSION"], vec![row])
-        }
+        return if show_value && io.out_is_terminal { io.line("") } else { Ok(()) };
     }
-}
-
-fn found_json(key: Bytes, found: Found, show_value: bool) -> Value {
     let Found { value, create_revision, mod_revision, version, lease, revision } = found;
-    let value = show_value.then_some(value);
-    let mut object = item_json(&Item { key, value, create_revision, mod_revision, version, lease });
-    object.insert("revision".to_owned(), revision.into());
-    object.into()
+    let shown = if show_value { cell(&value) } else { format!("{} bytes", value.len()) };
+    let item =
+        Item { key, value: show_value.then_some(value), create_revision, mod_revision, version, lease };
+    if io.is_json() {
+        return io.json(&item_json(&item).with("revision", revision));
+    }
+    let numbers = [create_revision, mod_revision, version].map(|number| number.to_string());
+    let row = [escape(&item.key), shown].into_iter().chain(numbers).collect();
+    io.rows(&["KEY", "VALUE", "CREATED AT", "MODIFIED AT", "VERSION"], [row])
 }
 
 pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -223,20 +190,14 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     };
     let Deleted { revision, deleted } = done.map_err(|error| Failure::of_write(error, &token))?;
     let name = if args.prefix { "prefix" } else { "key" };
-    match args.client.output {
-        Format::Text => io.line(&format!("deleted {deleted} (revision {revision})")),
-        Format::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, name, &key);
-            object.insert("revision".to_owned(), revision.into());
-            object.insert("deleted".to_owned(), deleted.into());
-            io.line(&Value::from(object).to_string())
-        }
-        Format::Table => {
-            let row = vec![escape(&key), deleted.to_string(), revision.to_string()];
-            io.rows(Format::Table, &[&name.to_uppercase(), "DELETED", "REVISION"], vec![row])
-        }
-    }
+    let text = format!("deleted {deleted} (revision {revision})");
+    let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
+    io.record(
+        &text,
+        &json,
+        [&name.to_uppercase(), "DELETED", "REVISION"],
+        [&escape(&key), &deleted, &revision],
+    )
 }
 
 /// Deletes all keys that begin with `prefix`, as one write.

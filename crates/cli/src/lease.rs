@@ -1,12 +1,12 @@
 //! `lease`: grants, renews, shows and revokes leases.
 
 use clap::{Args, Subcommand};
-use kvorum_client::{Error, LeaseStatus, insert_bytes};
-use serde_json::{Map, Value, json};
+use kvorum_client::{Error, Lease, LeaseStatus};
+use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help, parse_lease_id, parse_ttl};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, escape};
+use crate::output::{Io, Object, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
     "  LEASE=$(kvorum lease grant 30s)
@@ -101,60 +101,32 @@ pub(crate) async fn lease(args: LeaseArgs, io: &mut Io<'_>) -> Result<(), Failur
     match args.action {
         LeaseAction::Grant { ttl, id, client } => {
             let lease = client.client()?.lease_grant(ttl, id).await?;
-            print_lease(client.output, &lease, &lease.id.to_string(), io)
+            print_lease(&lease, &lease.id.to_string(), io)
         }
         LeaseAction::Revoke { id, client } => {
             let done = client.client()?.lease_revoke(id).await?;
-            match client.output {
-                Format::Json => io.line(&plain(&done)),
-                Format::Text => io.line(&format!("revoked {} (revision {})", done.revoked, done.revision)),
-                Format::Table => {
-                    let row = vec![done.revoked.to_string(), done.revision.to_string()];
-                    io.rows(Format::Table, &["REVOKED", "REVISION"], vec![row])
-                }
-            }
+            let text = format!("revoked {} (revision {})", done.revoked, done.revision);
+            io.record(&text, &done, ["REVOKED", "REVISION"], [&done.revoked, &done.revision])
         }
         LeaseAction::KeepAlive { id, once, client } => keep_alive(id, once, &client, io).await,
         LeaseAction::List { client } => {
             let leases = client.client()?.leases().await?;
-            match client.output {
-                Format::Json => io.line(&plain(&leases)),
-                Format::Text => leases.leases.iter().try_for_each(|id| io.line(&id.to_string())),
-                Format::Table => {
-                    let rows =
-                        leases.leases.iter().map(|id| vec![id.to_string(), hexadecimal(*id)]).collect();
-                    io.rows(Format::Table, &["LEASE", "HEXADECIMAL"], rows)
-                }
-            }
+            let row = |id: &i64| vec![id.to_string(), hexadecimal(*id)];
+            io.list(&leases.leases, &leases, i64::to_string, &["LEASE", "HEXADECIMAL"], row)
         }
         LeaseAction::Show { id, keys, client } => show(id, keys, &client, io).await,
     }
 }
 
-fn plain(answer: &impl serde::Serialize) -> String {
-    serde_json::to_string(answer).expect("plain fields have a JSON form")
-}
-
-fn print_lease(
-    format: Format,
-    lease: &kvorum_client::Lease,
-    text: &str,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    match format {
-        Format::Json => io.line(&plain(lease)),
-        Format::Text => io.line(text),
-        Format::Table => {
-            io.rows(Format::Table, &["LEASE", "TTL"], vec![vec![lease.id.to_string(), lease.ttl.to_string()]])
-        }
-    }
+fn print_lease(lease: &Lease, text: &str, io: &mut Io<'_>) -> Result<(), Failure> {
+    io.record(text, lease, ["LEASE", "TTL"], [&lease.id, &lease.ttl])
 }
 
 async fn keep_alive(id: i64, once: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut keep_alive = args.client()?.keep_alive(id);
     loop {
         let lease = keep_alive.next().await.map_err(not_renewed)?;
-        print_lease(args.output, &lease, &format!("lease {id} lives {} s", lease.ttl), io)?;
+        print_lease(&lease, &format!("lease {id} lives {} s", lease.ttl), io)?;
         io.out.flush()?;
         if once {
             return Ok(());
@@ -178,36 +150,26 @@ fn hexadecimal(id: i64) -> String {
 
 async fn show(id: i64, keys: bool, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let status = args.client()?.lease_time_to_live(id, keys).await?;
-    let keys = status.keys.as_deref();
-    match args.output {
+    let LeaseStatus { revision, id, ttl, granted_ttl, keys } = status;
+    let keys = keys.as_deref();
+    match io.format {
         Format::Json => {
-            let mut json = json!({
-                "revision": status.revision, "id": status.id, "ttl": status.ttl, "granted_ttl": status.granted_ttl
-            });
-            if let (Some(keys), Some(object)) = (keys, json.as_object_mut()) {
-                let key_json = |key: &bytes::Bytes| {
-                    let mut object = Map::new();
-                    insert_bytes(&mut object, "key", key);
-                    Value::from(object)
-                };
-                object.insert("keys".to_owned(), keys.iter().map(key_json).collect());
-            }
-            io.line(&json.to_string())
+            let lease = json!({ "revision": revision, "id": id, "ttl": ttl, "granted_ttl": granted_ttl });
+            let keys = keys.map(|keys| keys.iter().map(key_json).collect::<Vec<_>>());
+            io.json(&Object::new(lease).some("keys", keys))
         }
         Format::Text => {
-            let LeaseStatus { id, ttl, granted_ttl, .. } = status;
             io.line(&format!("lease {id} ({}) lives {ttl} s of {granted_ttl} s", hexadecimal(id)))?;
             keys.unwrap_or_default().iter().try_for_each(|key| io.line(&escape(key)))
         }
         Format::Table => {
-            let LeaseStatus { id, ttl, granted_ttl, .. } = status;
             let mut row = vec![id.to_string(), hexadecimal(id), ttl.to_string(), granted_ttl.to_string()];
             let mut header = vec!["LEASE", "HEXADECIMAL", "TTL", "GRANTED TTL"];
             if let Some(keys) = keys {
                 header.push("KEYS");
                 row.push(keys.iter().map(|key| escape(key)).collect::<Vec<_>>().join("\n"));
             }
-            io.rows(Format::Table, &header, vec![row])
+            io.rows(&header, vec![row])
         }
     }
 }

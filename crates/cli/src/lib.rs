@@ -185,17 +185,18 @@ const COMPLETIONS_HELP: &str = help!(
 );
 
 impl Command {
-    /// How it speaks to the cluster; `None` if it does not, or by itself.
-    fn client(&self) -> Option<&ClientArgs> {
-        Some(match self {
+    /// The options by which it speaks to the cluster, unless it does not or does so by itself; and the form
+    /// in which results and errors are printed.
+    fn options(&self) -> (Option<&ClientArgs>, Format) {
+        let client = match self {
             Self::Put(args) => &args.client,
             Self::Get(args) => &args.client,
             Self::Del(args) => &args.client,
             Self::Scan(args) => &args.client,
             Self::Txn(args) => &args.client,
             Self::Watch(args) => &args.client,
-            Self::History(args) => return args.asks_nodes().then_some(&args.client),
-            Self::Diff(args) => return args.asks_nodes().then_some(&args.client),
+            Self::History(args) => return args.client.used_if(args.asks_nodes()),
+            Self::Diff(args) => return args.client.used_if(args.asks_nodes()),
             Self::PutBack(args) => &args.client,
             Self::Lease(args) => args.client(),
             Self::Lock(args) => &args.client,
@@ -204,7 +205,7 @@ impl Command {
             Self::BumpRevision(args) => &args.client,
             Self::Export(args) => &args.client,
             Self::Import(args) => &args.client,
-            Self::Backup(args) => return args.client(),
+            Self::Backup(args) => return args.options(),
             Self::Status(args) => &args.client,
             Self::Member(args) => args.client(),
             Self::Leader(args) => args.client(),
@@ -215,30 +216,11 @@ impl Command {
             Self::Role(args) => args.client(),
             Self::Snapshot(args) => &args.client,
             Self::Init(args) => &args.client,
-            Self::Cert(_) | Self::Local(_) | Self::Migrate(_) | Self::Completions(_) | Self::Man(_) => {
-                return None;
-            }
-        })
-    }
-
-    /// The form in which results and errors are printed.
-    fn format(&self) -> Format {
-        if let Self::Cert(args) = self {
-            return args.format();
-        }
-        if let Self::Backup(args) = self {
-            return args.format();
-        }
-        if let Self::Migrate(args) = self {
-            return args.format();
-        }
-        if let Self::History(args) = self {
-            return args.client.output;
-        }
-        if let Self::Diff(args) = self {
-            return args.client.output;
-        }
-        self.client().map_or(Format::Text, |client| client.output)
+            Self::Cert(args) => return (None, args.format()),
+            Self::Migrate(args) => return (None, args.output.form),
+            Self::Local(_) | Self::Completions(_) | Self::Man(_) => return (None, Format::Text),
+        };
+        client.used_if(true)
     }
 }
 
@@ -253,7 +235,7 @@ pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _ = Failure::from(error).print(io.err, command.format());
+            let _ = Failure::from(error).print(io.err, command.options().1);
             return Exit::Failed.code();
         }
     };
@@ -261,8 +243,9 @@ pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
 }
 
 async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>) -> Exit {
-    let format = command.format();
-    let asked = command.client().map_or(Ok(()), |client| client.connection.login.ask(io));
+    let (client, format) = command.options();
+    io.format = format;
+    let asked = client.map_or(Ok(()), |client| client.connection.login.ask(io));
     let outcome = match asked {
         Ok(()) => dispatch(command, root, io).await,
         Err(failure) => Err(failure),
@@ -272,8 +255,7 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
     match outcome.and(flushed) {
         Ok(()) => Exit::Done,
         Err(failure) => {
-            // There is nowhere left to say that standard error is gone.
-            let _ = failure.print(io.err, format);
+            io.report(&failure);
             failure.exit()
         }
     }

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt as _;
-use kvorum_client::{Client, Error, Held, Leader, Session, insert_bytes};
-use serde_json::{Map, Value};
+use kvorum_client::{Client, Error, Held, Leader, Session};
+use serde_json::json;
 
-use crate::args::{ClientArgs, Format, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
+use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, escape};
+use crate::output::{Io, escape, key_json, or_dash};
 use crate::signals::StopSignals;
 
 /// How long to try to give back what is held; the lease ends by itself too.
@@ -125,10 +125,7 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let patience = Patience { deadline: wait.map(|wait| Instant::now() + wait), late: &late };
     let (session, held) = begin(&client, args.ttl, acquire, &patience, &mut stop).await?;
     let outcome = match args.command.split_first() {
-        None => match announce(args.client.output, &session, &held, None, io) {
-            Ok(()) => hold(&session, &mut stop).await,
-            Err(failure) => Err(failure),
-        },
+        None => announce_and_hold(&session, &held, None, &mut stop, io).await,
         Some((program, arguments)) => {
             let own_group = !io.in_is_terminal;
             child::run(program, arguments, &session, &held, own_group, &mut stop).await
@@ -152,17 +149,14 @@ pub(crate) async fn elect(args: ElectArgs, io: &mut Io<'_>) -> Result<(), Failur
     let name = bytes(args.name);
     let client = args.client.client_within(LONG_TIMEOUT)?;
     if args.observe {
-        return observe(&client, &name, args.client.output, io).await;
+        return observe(&client, &name, io).await;
     }
     let value = bytes(args.value);
     let campaign = async |session: &Session| Ok(session.elect(&name, value.clone()).await?);
     let mut stop = StopSignals::new()?;
     let patience = Patience { deadline: None, late: &given_up };
     let (session, held) = begin(&client, args.ttl, campaign, &patience, &mut stop).await?;
-    let outcome = match announce(args.client.output, &session, &held, Some(&value), io) {
-        Ok(()) => hold(&session, &mut stop).await,
-        Err(failure) => Err(failure),
-    };
+    let outcome = announce_and_hold(&session, &held, Some(&value), &mut stop, io).await;
     release(session, &mut stop, io).await;
     outcome
 }
@@ -245,28 +239,18 @@ async fn begin(
     }
 }
 
-/// Says what is held.
-fn announce(
-    format: Format,
+/// Says what is held, and holds it until the user has had enough.
+async fn announce_and_hold(
     session: &Session,
     held: &Held,
-    value: Option<&[u8]>,
+    value: Option<&Bytes>,
+    stop: &mut StopSignals,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    match format {
-        Format::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &held.key);
-            if let Some(value) = value {
-                insert_bytes(&mut object, "value", value);
-            }
-            object.insert("revision".to_owned(), held.revision.into());
-            object.insert("lease".to_owned(), session.lease().into());
-            io.line(&Value::from(object).to_string())?;
-        }
-        Format::Text | Format::Table => io.line(&escape(&held.key))?,
-    }
-    Ok(io.out.flush()?)
+    let json = key_json(&held.key).some_bytes("value", value);
+    io.done(&escape(&held.key), &json.with("revision", held.revision).with("lease", session.lease()))?;
+    io.out.flush()?;
+    hold(session, stop).await
 }
 
 /// Holds until the user has had enough.
@@ -299,33 +283,18 @@ async fn release(session: Session, stop: &mut StopSignals, io: &mut Io<'_>) {
     }
 }
 
-async fn observe(client: &Client, name: &[u8], format: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Failure> {
     let mut observer = client.observe(name);
     loop {
         let leader = observer.next().await?;
-        match format {
-            Format::Json => io.line(&leader_json(leader.as_ref()).to_string())?,
-            Format::Text | Format::Table => {
-                let text = leader.map_or_else(
-                    || "-".to_owned(),
-                    |leader| format!("{}\t{}", escape(&leader.key), escape(&leader.value)),
-                );
-                io.line(&text)?;
-            }
-        }
+        let text =
+            leader.as_ref().map(|leader| format!("{}\t{}", escape(&leader.key), escape(&leader.value)));
+        let leader = leader.map(|Leader { key, value, revision }| {
+            key_json(&key).bytes("value", &value).with("revision", revision)
+        });
+        io.done(&or_dash(text), &json!({ "leader": leader }))?;
         io.out.flush()?;
     }
-}
-
-fn leader_json(leader: Option<&Leader>) -> Value {
-    let leader = leader.map(|leader| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", &leader.key);
-        insert_bytes(&mut object, "value", &leader.value);
-        object.insert("revision".to_owned(), leader.revision.into());
-        Value::from(object)
-    });
-    serde_json::json!({ "leader": leader })
 }
 
 #[cfg(test)]

@@ -5,12 +5,14 @@
 
 use std::io::{self, BufWriter, IsTerminal as _, Read, Write};
 
+use bytes::Bytes;
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
 use crate::args::Format;
-use crate::failure::Failure;
+use crate::failure::{Failure, fields};
 use crate::terminal::Terminal;
 
 /// A command's input and output.
@@ -23,6 +25,8 @@ pub(crate) struct Io<'a> {
     pub(crate) err_is_terminal: bool,
     /// For questions, wherever input and output go.
     pub(crate) terminal: Terminal,
+    /// The form in which results and errors are printed.
+    pub(crate) format: Format,
     pub(crate) progress: Progress,
 }
 
@@ -48,6 +52,7 @@ impl Streams {
             out: &mut self.out,
             err: &mut self.err,
             terminal: Terminal::OfProcess,
+            format: Format::default(),
             progress: Progress::default(),
         }
     }
@@ -59,11 +64,49 @@ impl Io<'_> {
         Ok(writeln!(self.out, "{text}")?)
     }
 
+    /// Whether the output is for programs.
+    pub(crate) fn is_json(&self) -> bool {
+        self.format == Format::Json
+    }
+
+    /// Prints one line of JSON.
+    pub(crate) fn json(&mut self, json: &impl Serialize) -> Result<(), Failure> {
+        self.line(&serde_json::to_string(json).expect("plain fields have a JSON form"))
+    }
+
     /// Confirms what was done.
-    pub(crate) fn done(&mut self, format: Format, text: &str, json: &Value) -> Result<(), Failure> {
-        match format {
-            Format::Json => self.line(&json.to_string()),
-            Format::Text | Format::Table => self.line(text),
+    pub(crate) fn done(&mut self, text: &str, json: &impl Serialize) -> Result<(), Failure> {
+        if self.is_json() { self.json(json) } else { self.line(text) }
+    }
+
+    /// The same for a result that has a table of one row, with `cells` under `header`.
+    pub(crate) fn record<const N: usize>(
+        &mut self,
+        text: &str,
+        json: &impl Serialize,
+        header: [&str; N],
+        cells: [&dyn ToString; N],
+    ) -> Result<(), Failure> {
+        if self.format == Format::Table {
+            self.rows(&header, [cells.map(ToString::to_string).into()])
+        } else {
+            self.done(text, json)
+        }
+    }
+
+    /// Prints several things: `json`, or for each a line of text or a row under `header`.
+    pub(crate) fn list<T>(
+        &mut self,
+        things: &[T],
+        json: &impl Serialize,
+        line: impl Fn(&T) -> String,
+        header: &[&str],
+        row: impl Fn(&T) -> Vec<String>,
+    ) -> Result<(), Failure> {
+        match self.format {
+            Format::Json => self.json(json),
+            Format::Text => things.iter().try_for_each(|thing| self.line(&line(thing))),
+            Format::Table => self.rows(header, things.iter().map(row)),
         }
     }
 
@@ -79,23 +122,20 @@ impl Io<'_> {
     /// Prints rows under a header, aligned in columns or with borders.
     pub(crate) fn rows(
         &mut self,
-        format: Format,
         header: &[&str],
-        rows: Vec<Vec<String>>,
+        rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Result<(), Failure> {
         let mut table = Table::new();
         table.set_content_arrangement(ContentArrangement::Disabled);
-        let preset = if format == Format::Table { presets::UTF8_FULL_CONDENSED } else { presets::NOTHING };
+        let has_borders = self.format == Format::Table;
+        let preset = if has_borders { presets::UTF8_FULL_CONDENSED } else { presets::NOTHING };
         table.load_style(preset).set_header(header.to_vec()).add_rows(rows);
-        if format != Format::Table {
+        if !has_borders {
             for column in table.column_iter_mut() {
                 column.set_padding((0, 2));
             }
         }
-        for line in table.lines() {
-            self.line(line.trim_end())?;
-        }
-        Ok(())
+        table.lines().try_for_each(|line| self.line(line.trim_end()))
     }
 }
 
@@ -113,6 +153,11 @@ impl Io<'_> {
     /// Writes a line on standard error. It is a courtesy: if nobody can read it, the work goes on.
     pub(crate) fn note(&mut self, text: &str) {
         let _ = writeln!(self.err, "{text}");
+    }
+
+    /// Says what went wrong. There is nowhere left to say that standard error is gone.
+    pub(crate) fn report(&mut self, failure: &Failure) {
+        let _ = failure.print(self.err, self.format);
     }
 
     /// A new stage has begun.
@@ -203,23 +248,55 @@ fn hex(out: &mut String, bytes: &[u8]) {
     out.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
+/// A JSON object with fields that `json!` can't write: bytes, and those that may be left out.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Object(Map<String, Value>);
+
+impl Object {
+    pub(crate) fn new(object: Value) -> Self {
+        Self(fields(object))
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl Serialize) -> Self {
+        self.0.insert(name.to_owned(), json!(value));
+        self
+    }
+
+    pub(crate) fn some(self, name: &str, value: Option<impl Serialize>) -> Self {
+        if let Some(value) = value { self.with(name, value) } else { self }
+    }
+
+    /// Adds bytes as the API shows them: as text, or in Base64 under `name_base64`.
+    pub(crate) fn bytes(mut self, name: &str, bytes: &[u8]) -> Self {
+        insert_bytes(&mut self.0, name, bytes);
+        self
+    }
+
+    pub(crate) fn some_bytes(self, name: &str, bytes: Option<&Bytes>) -> Self {
+        if let Some(bytes) = bytes { self.bytes(name, bytes) } else { self }
+    }
+
+    /// Leaves fields out, also in their form in Base64.
+    pub(crate) fn without(mut self, names: &[&str]) -> Self {
+        self.0.retain(|name, _| !names.contains(&name.trim_end_matches("_base64")));
+        self
+    }
+}
+
+/// An object with a key alone.
+pub(crate) fn key_json(key: &Bytes) -> Object {
+    Object::default().bytes("key", key)
+}
+
 /// An item as the API shows it.
-pub(crate) fn item_json(item: &Item) -> Map<String, Value> {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &item.key);
-    if let Some(value) = &item.value {
-        insert_bytes(&mut object, "value", value);
-    }
-    let numbers = [
-        ("create_revision", Some(item.create_revision)),
-        ("mod_revision", Some(item.mod_revision)),
-        ("version", Some(item.version)),
-        ("lease", item.lease),
-    ];
-    for (name, number) in numbers {
-        object.extend(number.map(|number| (name.to_owned(), number.into())));
-    }
-    object
+pub(crate) fn item_json(item: &Item) -> Object {
+    let Item { key, value, create_revision, mod_revision, version, lease } = item;
+    Object::new(
+        json!({ "create_revision": create_revision, "mod_revision": mod_revision, "version": version }),
+    )
+    .bytes("key", key)
+    .some_bytes("value", value.as_ref())
+    .some("lease", *lease)
 }
 
 /// A size for people: `512 B`, `1.5 MiB`.
@@ -286,10 +363,10 @@ mod tests {
     fn text_columns_are_aligned_without_borders() {
         let mut captured = Captured::default();
         let rows = vec![vec!["1".to_owned(), "long".to_owned()], vec!["22".to_owned(), "x".to_owned()]];
-        captured.io().rows(Format::Text, &["ID", "NAME"], rows.clone()).unwrap();
+        captured.io().rows(&["ID", "NAME"], rows.clone()).unwrap();
         assert_eq!(captured.out(), "ID  NAME\n1   long\n22  x\n");
         let mut captured = Captured::default();
-        captured.io().rows(Format::Table, &["ID", "NAME"], rows).unwrap();
+        Io { format: Format::Table, ..captured.io() }.rows(&["ID", "NAME"], rows).unwrap();
         assert!(captured.out().starts_with('┌'), "{}", captured.out());
     }
 

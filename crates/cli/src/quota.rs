@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
-use kvorum_client::{Quota, insert_bytes};
-use serde_json::{Map, Value, json};
+use kvorum_client::Quota;
+use serde_json::json;
 
-use crate::args::{ClientArgs, Format, bytes, help};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, escape, human_size};
+use crate::output::{Io, Object, escape, human_size};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum quota set /team-a/ 1GiB
@@ -95,29 +95,18 @@ pub(crate) async fn quota(args: QuotaArgs, io: &mut Io<'_>) -> Result<(), Failur
     match args.action {
         QuotaAction::Set { prefix, limit, client } => {
             let quota = client.client()?.set_quota(bytes(prefix), limit).await?;
-            io.done(client.output, &described(&quota), &quota_json(&quota).into())
+            io.done(&described(&quota), &quota_json(&quota))
         }
         QuotaAction::List { client } => {
             let quotas = client.client()?.quotas().await?;
-            match client.output {
-                Format::Json => {
-                    let quotas: Vec<_> = quotas.iter().map(quota_json).collect();
-                    io.line(&json!({ "quotas": quotas }).to_string())
-                }
-                Format::Text => quotas.iter().try_for_each(|quota| io.line(&described(quota))),
-                Format::Table => {
-                    let header = ["PREFIX", "USED", "LIMIT", "USED %", "COUNTED"];
-                    io.rows(Format::Table, &header, quotas.iter().map(row).collect())
-                }
-            }
+            let json = json!({ "quotas": quotas.iter().map(quota_json).collect::<Vec<_>>() });
+            io.list(&quotas, &json, described, &["PREFIX", "USED", "LIMIT", "USED %", "COUNTED"], row)
         }
         QuotaAction::Delete { prefix, client } => {
             let prefix = bytes(prefix);
             if client.client()?.remove_quota(&prefix).await? {
-                let mut json = Map::new();
-                insert_bytes(&mut json, "deleted", &prefix);
                 let text = format!("the quota of {} is deleted", escape(&prefix));
-                return io.done(client.output, &text, &json.into());
+                return io.done(&text, &Object::default().bytes("deleted", &prefix));
             }
             let message = format!("exactly {} has no quota", escape(&prefix));
             Err(Failure::new(Exit::NotFound, "not_found", message).hint("`kvorum quota list` shows all"))
@@ -157,16 +146,9 @@ fn row(quota: &Quota) -> Vec<String> {
 }
 
 /// A quota in the names of the API.
-fn quota_json(quota: &Quota) -> Map<String, Value> {
-    let mut json = Map::new();
-    insert_bytes(&mut json, "prefix", &quota.prefix);
-    json.insert("limit_bytes".to_owned(), quota.limit_bytes.into());
-    json.insert("used_bytes".to_owned(), quota.used_bytes.into());
-    json.insert("counted".to_owned(), quota.next_key.is_none().into());
-    if let Some(next) = &quota.next_key {
-        insert_bytes(&mut json, "next_key", next);
-    }
-    json
+fn quota_json(Quota { prefix, limit_bytes, used_bytes, next_key }: &Quota) -> Object {
+    let json = json!({ "limit_bytes": limit_bytes, "used_bytes": used_bytes, "counted": next_key.is_none() });
+    Object::new(json).bytes("prefix", prefix).some_bytes("next_key", next_key.as_ref())
 }
 
 #[cfg(test)]
@@ -175,6 +157,7 @@ mod tests {
 
     use super::*;
     use crate::testing::Captured;
+    use serde_json::Value;
 
     const WHOLE: &str = r#"{"prefix":"a/","limit_bytes":4096,"used_bytes":1024,"counted":true}"#;
     const PART: &str = r#"{"prefix":"b/","limit_bytes":0,"used_bytes":5,"counted":false,"next_key":"b/k"}"#;

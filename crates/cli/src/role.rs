@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
-use kvorum_client::{Grant, Range, Right, insert_bytes};
-use serde_json::{Map, Value, json};
+use kvorum_client::{Grant, Range, Right};
+use serde_json::json;
 
-use crate::args::{ClientArgs, Format, bytes, help};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::Failure;
-use crate::output::{Io, escape};
+use crate::output::{Io, Object, escape};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum role add billing
@@ -176,63 +176,41 @@ pub(crate) async fn role(args: RoleArgs, io: &mut Io<'_>) -> Result<(), Failure>
     match args.action {
         RoleAction::Add { role, client } => {
             client.client()?.role_add(&role).await?;
-            io.done(client.output, &format!("the role {role} is added"), &json!({ "role": role }))
+            io.done(&format!("the role {role} is added"), &json!({ "role": role }))
         }
         RoleAction::List { client } => {
             let roles = client.client()?.roles().await?;
-            print_names(client.output, "roles", &roles, io)
+            print_names("roles", &roles, io)
         }
         RoleAction::Get { role, client } => get(&role, &client, io).await,
         RoleAction::Delete { role, client } => {
             client.client()?.role_delete(&role).await?;
-            io.done(client.output, &format!("the role {role} is deleted"), &json!({ "deleted": role }))
+            io.done(&format!("the role {role} is deleted"), &json!({ "deleted": role }))
         }
         RoleAction::Grant { role, right, keys, client } => {
             let grant = Grant { right: right.into(), keys: keys.range() };
             client.client()?.role_grant(&role, grant.right, &grant.keys).await?;
-            let mut json = grant_json(&grant);
-            json.insert("role".to_owned(), role.as_str().into());
-            io.done(client.output, &format!("{role} may {}", described(&grant)), &json.into())
+            io.done(&format!("{role} may {}", described(&grant)), &grant_json(&grant).with("role", &role))
         }
         RoleAction::Revoke { role, keys, client } => {
             let keys = keys.range();
             client.client()?.role_revoke(&role, &keys).await?;
             let text = format!("{role} has no right to {} any more", keys_described(&keys));
-            io.done(client.output, &text, &json!({ "role": role, "revoked": keys_json(&keys) }))
+            io.done(&text, &json!({ "role": role, "revoked": keys_json(&keys) }))
         }
     }
 }
 
 async fn get(role: &str, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let rights = args.client()?.role_rights(role).await?;
-    match args.output {
-        Format::Json => {
-            let rights: Vec<_> = rights.iter().map(grant_json).collect();
-            io.line(&json!({ "role": role, "rights": rights }).to_string())
-        }
-        Format::Text => rights.iter().try_for_each(|grant| io.line(&described(grant))),
-        Format::Table => {
-            let row = |grant: &Grant| vec![grant.right.name().to_owned(), keys_described(&grant.keys)];
-            io.rows(Format::Table, &["RIGHT", "KEYS"], rights.iter().map(row).collect())
-        }
-    }
+    let json = json!({ "role": role, "rights": rights.iter().map(grant_json).collect::<Vec<_>>() });
+    let row = |grant: &Grant| vec![grant.right.name().to_owned(), keys_described(&grant.keys)];
+    io.list(&rights, &json, described, &["RIGHT", "KEYS"], row)
 }
 
 /// Prints the names of users or roles, one a line.
-pub(crate) fn print_names(
-    format: Format,
-    what: &str,
-    names: &[String],
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    match format {
-        Format::Json => io.line(&json!({ what: names }).to_string()),
-        Format::Text => names.iter().try_for_each(|name| io.line(name)),
-        Format::Table => {
-            let rows = names.iter().map(|name| vec![name.clone()]).collect();
-            io.rows(Format::Table, &[&what.to_uppercase()], rows)
-        }
-    }
+pub(crate) fn print_names(what: &str, names: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
+    io.list(names, &json!({ what: names }), String::clone, &[&what.to_uppercase()], |name| vec![name.clone()])
 }
 
 /// A right in words: `readwrite prefix a/`.
@@ -253,28 +231,21 @@ pub(crate) fn keys_described(keys: &Range) -> String {
     }
 }
 
-pub(crate) fn grant_json(grant: &Grant) -> Map<String, Value> {
-    let mut json = keys_json(&grant.keys);
-    json.insert("right".to_owned(), grant.right.name().into());
-    json
+pub(crate) fn grant_json(grant: &Grant) -> Object {
+    keys_json(&grant.keys).with("right", grant.right.name())
 }
 
 /// Keys in the names of the API; all of them are those with an empty prefix.
-fn keys_json(keys: &Range) -> Map<String, Value> {
-    let mut json = Map::new();
+fn keys_json(keys: &Range) -> Object {
+    let json = Object::default();
     match keys {
-        Range::All => insert_bytes(&mut json, "prefix", b""),
-        Range::Key(key) => insert_bytes(&mut json, "key", key),
-        Range::Prefix(prefix) => insert_bytes(&mut json, "prefix", prefix),
+        Range::All => json.bytes("prefix", b""),
+        Range::Key(key) => json.bytes("key", key),
+        Range::Prefix(prefix) => json.bytes("prefix", prefix),
         Range::Between { start, end } => {
-            for (name, key) in [("start", start), ("end", end)] {
-                if let Some(key) = key {
-                    insert_bytes(&mut json, name, key);
-                }
-            }
+            json.some_bytes("start", start.as_ref()).some_bytes("end", end.as_ref())
         }
     }
-    json
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use kvorum_client::{Client, ListOptions, Range};
-use serde_json::Value;
+use kvorum_client::{Client, Count, ListOptions, Range};
+use serde_json::json;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help};
 use crate::failure::Failure;
@@ -72,26 +72,18 @@ pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure>
         revision: args.revision,
         consistency: args.consistency.into(),
     };
-    match args.client.output {
-        form if args.count => count(&client, &options, form, io).await,
+    match io.format {
+        _ if args.count => count(&client, &options, io).await,
         Format::Text => text(&client, options, io).await,
         Format::Json => json(&client, options, io).await,
         Format::Table => table(&client, options, io).await,
     }
 }
 
-async fn count(client: &Client, options: &ListOptions, form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
-    let count = client.count(options).await?;
-    match form {
-        Format::Text => io.line(&count.count.to_string()),
-        Format::Json => {
-            io.line(&serde_json::json!({ "revision": count.revision, "count": count.count }).to_string())
-        }
-        Format::Table => {
-            let row = vec![count.count.to_string(), count.revision.to_string()];
-            io.rows(form, &["COUNT", "REVISION"], vec![row])
-        }
-    }
+async fn count(client: &Client, options: &ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
+    let Count { revision, count } = client.count(options).await?;
+    let json = json!({ "revision": revision, "count": count });
+    io.record(&count.to_string(), &json, ["COUNT", "REVISION"], [&count, &revision])
 }
 
 async fn text(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -114,7 +106,7 @@ async fn json(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<
     let mut separator = "\n";
     while let Some(items) = page {
         for item in items {
-            write!(io.out, "{separator}{}", Value::from(item_json(&item)))?;
+            write!(io.out, "{separator}{}", json!(item_json(&item)))?;
             separator = ",\n";
         }
         io.out.flush()?;
@@ -141,7 +133,7 @@ async fn table(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result
     } else {
         &["KEY", "VALUE", "MODIFIED AT", "VERSION"]
     };
-    io.rows(Format::Table, header, rows)
+    io.rows(header, rows)
 }
 
 #[cfg(test)]

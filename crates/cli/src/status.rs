@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use kvorum_client::{Alarm, Client, Error, Member, MemberRole, Members, NodeRole, NodeStatus};
 use serde::Serialize;
 
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, human_size, or_dash};
 
@@ -85,39 +85,10 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             overview
         }
     };
-    match args.client.output {
-        Format::Json => {
-            let json = serde_json::to_string(&overview).expect("plain fields have a JSON form");
-            io.line(&json)?;
-        }
-        form @ (Format::Text | Format::Table) => {
-            let mut header = vec![
-                "ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION",
-            ];
-            let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
-            if overview.nodes.iter().any(|node| node.certificate_days.is_some()) {
-                header.push("CERTIFICATE");
-                for (row, node) in rows.iter_mut().zip(&overview.nodes) {
-                    row.push(or_dash(node.certificate_days.map(days)));
-                }
-            }
-            io.rows(form, &header, rows)?;
-            for node in &overview.nodes {
-                let who = node.id.map_or_else(String::new, |id| format!("node {id} at "));
-                if let Some(error) = &node.error {
-                    io.line(&format!("{who}{} is unreachable: {error}", node.addr))?;
-                } else if let Some(reason) = &node.not_ready_reason {
-                    io.line(&format!("{who}{} is not ready: {reason}", node.addr))?;
-                }
-                // A node that serves nobody for it has said so above.
-                if let Some(damage) = node.damage.as_ref().filter(|_| node.not_ready_reason != node.damage) {
-                    io.line(&format!("{who}{} has compared its data: {damage}", node.addr))?;
-                }
-            }
-            for Alarm { member_id, alarm } in &overview.alarms {
-                io.line(&format!("the alarm {alarm} of member {member_id} is raised"))?;
-            }
-        }
+    if io.is_json() {
+        io.json(&overview)?;
+    } else {
+        print(&overview, io)?;
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
         let hint = "clients may write to both; see \"Losing a majority\" in docs/operations.md";
@@ -142,6 +113,36 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         Failure::new(Exit::Unavailable, "unavailable", "no leader is confirmed")
             .hint("a majority of the voters must be running and reach each other")
     })
+}
+
+/// Prints the table, and below it all that is wrong.
+fn print(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
+    let mut header =
+        vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
+    let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
+    if overview.nodes.iter().any(|node| node.certificate_days.is_some()) {
+        header.push("CERTIFICATE");
+        for (row, node) in rows.iter_mut().zip(&overview.nodes) {
+            row.push(or_dash(node.certificate_days.map(days)));
+        }
+    }
+    io.rows(&header, rows)?;
+    for node in &overview.nodes {
+        let who = node.id.map_or_else(String::new, |id| format!("node {id} at "));
+        if let Some(error) = &node.error {
+            io.line(&format!("{who}{} is unreachable: {error}", node.addr))?;
+        } else if let Some(reason) = &node.not_ready_reason {
+            io.line(&format!("{who}{} is not ready: {reason}", node.addr))?;
+        }
+        // A node that serves nobody for it has said so above.
+        if let Some(damage) = node.damage.as_ref().filter(|_| node.not_ready_reason != node.damage) {
+            io.line(&format!("{who}{} has compared its data: {damage}", node.addr))?;
+        }
+    }
+    for Alarm { member_id, alarm } in &overview.alarms {
+        io.line(&format!("the alarm {alarm} of member {member_id} is raised"))?;
+    }
+    Ok(())
 }
 
 /// The members as a node sees them that has a leader, or else as the first one does that answers:

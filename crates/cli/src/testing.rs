@@ -6,6 +6,7 @@ use clap::Parser as _;
 use kvorum_scripted::Scripted;
 
 use crate::Command;
+use crate::args::Format;
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Progress};
 use crate::terminal::Terminal;
@@ -46,6 +47,7 @@ impl Captured {
             out_is_terminal: self.out_is_terminal,
             err_is_terminal: false,
             terminal: Terminal::scripted(&self.typed),
+            format: Format::default(),
             progress: Progress::default(),
         }
     }

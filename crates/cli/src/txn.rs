@@ -73,7 +73,7 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         }
     };
     let answer = answer.map_err(|error| Failure::of_write(error, &token))?;
-    match args.client.output {
+    match io.format {
         Format::Json => {
             io.out.write_all(answer.document())?;
             io.line("")?;

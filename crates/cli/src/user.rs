@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, Grant, Range, Right};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
 use crate::auth::ROOT;
@@ -146,26 +146,26 @@ pub(crate) async fn user(args: UserArgs, io: &mut Io<'_>) -> Result<(), Failure>
             let cluster = client.client()?;
             let password = if no_password { None } else { Some(new_password.read(&name, io)?) };
             cluster.user_add(&name, password.as_deref()).await?;
-            io.done(client.output, &format!("the user {name} is added"), &json!({ "user": name }))
+            io.done(&format!("the user {name} is added"), &json!({ "user": name }))
         }
         UserAction::List { client } => {
             let users = client.client()?.users().await?;
-            print_names(client.output, "users", &users, io)
+            print_names("users", &users, io)
         }
         UserAction::Get { name, detail, client } => {
             let cluster = client.client()?;
             let roles = cluster.user_roles(&name).await?;
             if detail {
-                return print_detail(&cluster, &name, &roles, client.output, io).await;
+                return print_detail(&cluster, &name, &roles, io).await;
             }
-            match client.output {
-                Format::Json => io.line(&json!({ "user": name, "roles": roles }).to_string()),
-                form @ (Format::Text | Format::Table) => print_names(form, "roles", &roles, io),
+            if io.is_json() {
+                return io.json(&json!({ "user": name, "roles": roles }));
             }
+            print_names("roles", &roles, io)
         }
         UserAction::Delete { name, client } => {
             client.client()?.user_delete(&name).await?;
-            io.done(client.output, &format!("the user {name} is deleted"), &json!({ "deleted": name }))
+            io.done(&format!("the user {name} is deleted"), &json!({ "deleted": name }))
         }
         UserAction::Passwd { name, new_password, client } => {
             let cluster = client.client()?;
@@ -178,17 +178,17 @@ pub(crate) async fn user(args: UserArgs, io: &mut Io<'_>) -> Result<(), Failure>
                     format!("delete {name} with `kvorum user delete`, and add it again with a password");
                 return Err(Failure::failed("no_password", message).hint(hint));
             }
-            io.done(client.output, &format!("{name} has another password"), &json!({ "user": name }))
+            io.done(&format!("{name} has another password"), &json!({ "user": name }))
         }
         UserAction::Grant { name, role, client } => {
             client.client()?.user_grant(&name, &role).await?;
             let json = json!({ "user": name, "role": role });
-            io.done(client.output, &format!("{name} has the role {role}"), &json)
+            io.done(&format!("{name} has the role {role}"), &json)
         }
         UserAction::Revoke { name, role, client } => {
             client.client()?.user_revoke(&name, &role).await?;
             let json = json!({ "user": name, "revoked": role });
-            io.done(client.output, &format!("{name} has the role {role} no more"), &json)
+            io.done(&format!("{name} has the role {role} no more"), &json)
         }
     }
 }
@@ -198,7 +198,6 @@ async fn print_detail(
     cluster: &Client,
     name: &str,
     roles: &[String],
-    format: Format,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let mut detail = Vec::new();
@@ -212,16 +211,10 @@ async fn print_detail(
         detail.push((role, rights));
     }
     let rights = detail.iter().flat_map(|(role, rights)| rights.iter().map(move |grant| (*role, grant)));
-    match format {
+    match io.format {
         Format::Json => {
-            let rights: Vec<Value> = rights
-                .map(|(role, grant)| {
-                    let mut json = grant_json(grant);
-                    json.insert("role".to_owned(), role.as_str().into());
-                    json.into()
-                })
-                .collect();
-            io.line(&json!({ "user": name, "roles": roles, "rights": rights }).to_string())
+            let rights: Vec<_> = rights.map(|(role, grant)| grant_json(grant).with("role", role)).collect();
+            io.json(&json!({ "user": name, "roles": roles, "rights": rights }))
         }
         Format::Text => detail.iter().try_for_each(|(role, rights)| {
             io.line(role)?;
@@ -231,7 +224,7 @@ async fn print_detail(
             let rows = rights.map(|(role, grant)| {
                 vec![role.clone(), grant.right.name().to_owned(), keys_described(&grant.keys)]
             });
-            io.rows(Format::Table, &["ROLE", "RIGHT", "KEYS"], rows.collect())
+            io.rows(&["ROLE", "RIGHT", "KEYS"], rows)
         }
     }
 }

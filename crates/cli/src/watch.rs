@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 
 use clap::{Args, ValueEnum};
-use kvorum_client::{Error, Event, EventKind, Range, Watch, WatchMessage, WatchOptions, insert_bytes};
-use serde_json::{Map, Value, json};
+use kvorum_client::{Error, Event, EventKind, Range, Watch, WatchMessage, WatchOptions};
+use serde_json::{Value, json};
 
-use crate::args::{ClientArgs, Format, LONG_TIMEOUT, bytes, help};
+use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help};
 use crate::failure::Failure;
-use crate::output::{Io, escape, item_json};
+use crate::output::{Io, escape, item_json, key_json};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum watch config/app
@@ -79,16 +79,15 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
     let mut watch = client.watch(options);
     loop {
         match watch.next().await {
-            Ok(WatchMessage::Created { revision }) if args.client.output != Format::Json => {
+            Ok(WatchMessage::Created { revision }) if !io.is_json() => {
                 io.note(&format!("watching what follows revision {revision}"));
             }
             Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
             Ok(WatchMessage::Change { revision, events }) => {
-                match args.client.output {
-                    Format::Json => io.line(&change_json(revision, &events).to_string())?,
-                    Format::Text | Format::Table => {
-                        events.iter().try_for_each(|event| line(revision, event, args.previous, io))?;
-                    }
+                if io.is_json() {
+                    io.json(&change_json(revision, &events))?;
+                } else {
+                    events.iter().try_for_each(|event| line(revision, event, args.previous, io))?;
                 }
                 io.out.flush()?;
             }
@@ -116,20 +115,13 @@ fn line(revision: i64, event: &Event, previous: bool, io: &mut Io<'_>) -> Result
 
 fn change_json(revision: i64, events: &[Event]) -> Value {
     let event_json = |event: &Event| {
-        let (kind, mut fields) = match event {
-            Event::Put { item, .. } => ("put", item_json(item)),
-            Event::Delete { key, .. } => {
-                let mut fields = Map::new();
-                insert_bytes(&mut fields, "key", key);
-                fields.insert("mod_revision".to_owned(), revision.into());
-                ("delete", fields)
-            }
+        let fields = match event {
+            Event::Put { item, .. } => item_json(item).with("type", "put"),
+            Event::Delete { key, .. } => key_json(key).with("mod_revision", revision).with("type", "delete"),
         };
-        fields.insert("type".to_owned(), kind.into());
-        fields.extend(event.previous().map(|item| ("previous".to_owned(), item_json(item).into())));
-        Value::from(fields)
+        fields.some("previous", event.previous().map(item_json))
     };
-    json!({ "revision": revision, "events": events.iter().map(event_json).collect::<Value>() })
+    json!({ "revision": revision, "events": events.iter().map(event_json).collect::<Vec<_>>() })
 }
 
 /// Why a watch has ended, and how to go on.

@@ -29,7 +29,7 @@ pub(super) struct ConfirmArgs {
 }
 
 pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let ConfirmArgs { cluster, from, key_file, output } = args;
+    let ConfirmArgs { cluster, from, key_file, .. } = args;
     let failed = |error| Failure::failed(UNUSABLE, format!("{error}"));
     let target: Target = open(from, key_file.as_deref())?;
     let clusters = target.clusters().await.map_err(failed)?;
@@ -44,5 +44,5 @@ pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), F
     } else {
         format!("{cluster} is the right one, and {} no longer in question", others.join(", "))
     };
-    io.done(output.form, &text, &json!({ "cluster_id": cluster, "others": others }))
+    io.done(&text, &json!({ "cluster_id": cluster, "others": others }))
 }

@@ -62,7 +62,7 @@ pub(super) async fn create(args: &CreateArgs, io: &mut Io<'_>) -> Result<(), Fai
     let stored = stored?;
     let (path, size) = (stored.path.display(), human_size(stored.bytes));
     let text = format!("{path}: revision {}, {size}", stored.header.revision);
-    io.done(args.client.output, &text, &stored.json())
+    io.done(&text, &stored.json())
 }
 
 async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<Stored, Failure> {

@@ -11,7 +11,6 @@ use serde_json::json;
 
 use super::create::{EXTENSION, PART};
 use super::{COLUMNS, Stored, end, unusable, when};
-use crate::args::Format;
 use crate::failure::Failure;
 use crate::output::Io;
 
@@ -77,36 +76,30 @@ impl Found {
     }
 }
 
-pub(super) fn list(path: &Path, form: Format, io: &mut Io<'_>) -> Result<(), Failure> {
+pub(super) fn list(path: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
     let Found { mut readable, others } = Found::at(path)?;
     readable.sort_by(|one, other| {
         let order = |backup: &Stored| (backup.header.created_ms, backup.header.revision);
         order(one).cmp(&order(other)).then_with(|| one.path.cmp(&other.path))
     });
-    if form == Format::Json {
+    if io.is_json() {
         let others = others
             .iter()
             .map(|(path, error)| json!({ "file": path.display().to_string(), "error": error.to_string() }));
         let backups: Vec<_> = readable.iter().map(Stored::json).chain(others).collect();
-        return io.line(&json!({ "backups": backups }).to_string());
+        return io.json(&json!({ "backups": backups }));
     }
     let unreadable = others.iter().map(|(path, error)| {
         let is_newer = matches!(error, ReadError::Unusable { fault: Fault::Newer { .. }, .. });
         let cells = [if is_newer { "newer format" } else { "damaged" }, "-", "-", "-"];
         [path.display().to_string()].into_iter().chain(cells.map(str::to_owned)).collect()
     });
-    io.rows(form, &COLUMNS, readable.iter().map(Stored::row).chain(unreadable).collect())?;
+    io.rows(&COLUMNS, readable.iter().map(Stored::row).chain(unreadable))?;
     warn(others.iter().map(|(_, error)| error.to_string()), io);
     Ok(())
 }
 
-pub(super) fn prune(
-    folder: &Path,
-    keep: Keep,
-    is_rehearsal: bool,
-    form: Format,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
+pub(super) fn prune(folder: &Path, keep: Keep, is_rehearsal: bool, io: &mut Io<'_>) -> Result<(), Failure> {
     let Found { readable, others } = Found::in_folder(folder)?;
     let mut warnings: Vec<_> = others.iter().map(|(_, error)| error.to_string()).collect();
     let mut clusters: BTreeMap<String, Vec<Stored>> = BTreeMap::new();
@@ -136,15 +129,15 @@ pub(super) fn prune(
             }
         }
     }
-    if form == Format::Json {
+    if io.is_json() {
         let done = json!({ "removed": removed, "dry_run": is_rehearsal, "warnings": warnings });
-        io.line(&done.to_string())?;
+        io.json(&done)?;
     } else {
         let what = if is_rehearsal { "would remove" } else { "removed" };
         removed.iter().try_for_each(|path| io.line(&format!("{what} {path}")))?;
         warn(warnings, io);
     }
-    end(&failures, form, io)
+    end(&failures, io)
 }
 
 /// The backups of one cluster that may go, the oldest first: those that are not to be kept, but for

@@ -11,7 +11,7 @@ use kvorum_client::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Error, TestRest
 use serde_json::json;
 
 use super::{UNUSABLE, end};
-use crate::args::{ClientArgs, Format};
+use crate::args::ClientArgs;
 use crate::failure::{Exit, Failure};
 use crate::moment::{now_ms, passed, written_time};
 use crate::output::{Io, counted, human_size};
@@ -26,7 +26,7 @@ const OLDEST_CHECK_MS: u64 = 2 * 86_400_000;
 pub(super) struct StatusArgs {
     /// Read this archive, a folder or `s3://BUCKET/PREFIX`, and ask no node: for when none is left
     #[arg(long, value_name = "TARGET")]
-    from: Option<String>,
+    pub(super) from: Option<String>,
     /// The file with the key with which that archive is sealed
     #[arg(long, value_name = "FILE", requires = "from")]
     key_file: Option<PathBuf>,
@@ -34,24 +34,16 @@ pub(super) struct StatusArgs {
     pub(super) client: ClientArgs,
 }
 
-impl StatusArgs {
-    /// Whether it speaks to a node.
-    pub(super) fn asks_nodes(&self) -> bool {
-        self.from.is_none()
-    }
-}
-
 pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let form = args.client.output;
     let Some(from) = &args.from else {
         let status = args.client.client()?.archive_status().await.map_err(untold)?;
-        tell(std::slice::from_ref(&status), &json!(status), form, io)?;
-        return end(&troubles(&status, now_ms()), form, io);
+        tell(std::slice::from_ref(&status), &json!(status), io)?;
+        return end(&troubles(&status, now_ms()), io);
     };
     let found = read(from, args.key_file.as_deref()).await?;
-    tell(&found, &json!({ "clusters": found }), form, io)?;
+    tell(&found, &json!({ "clusters": found }), io)?;
     // The archive of a cluster without nodes gets nothing any more: that it is late is no news.
-    end(&found.iter().filter_map(spoiled).collect::<Vec<_>>(), form, io)
+    end(&found.iter().filter_map(spoiled).collect::<Vec<_>>(), io)
 }
 
 /// The failure to hear of a node, with the way around it where none is there.
@@ -62,14 +54,9 @@ fn untold(error: Error) -> Failure {
 }
 
 /// Prints what is known of each cluster.
-fn tell(
-    found: &[ArchiveStatus],
-    json: &serde_json::Value,
-    form: Format,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    if form == Format::Json {
-        return io.line(&json.to_string());
+fn tell(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io<'_>) -> Result<(), Failure> {
+    if io.is_json() {
+        return io.json(json);
     }
     for (n, status) in found.iter().enumerate() {
         if n > 0 {

@@ -16,7 +16,7 @@ use kvorum_client::{Client, MemberRole, Members};
 use serde_json::json;
 
 use super::{ADD_TIMEOUT, LAG_INTERVAL, Newcomer, add, is_under_way};
-use crate::args::{ClientArgs, Format, help};
+use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 
@@ -68,7 +68,7 @@ pub(super) async fn replace(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(), F
     let (id, role) = outcome?;
     let role = if role == MemberRole::Voter { "voter" } else { "learner" };
     let text = format!("node {} is no member now, and node {id} at {} is a {role}", args.dead, args.addr);
-    io.done(args.client.output, &text, &json!({ "removed": args.dead, "id": id, "role": role }))
+    io.done(&text, &json!({ "removed": args.dead, "id": id, "role": role }))
 }
 
 /// Does what is missing; answers the new node's id and role.
@@ -77,7 +77,7 @@ async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRo
     let client = args.client.client_within(ADD_TIMEOUT)?;
     let deadline = Instant::now() + args.client.timeout_or(ADD_TIMEOUT);
     // JSON on standard error is an error's alone.
-    let is_shown = io.err_is_terminal || args.client.output != Format::Json;
+    let is_shown = io.err_is_terminal || !io.is_json();
     let mut has_joined = false;
     loop {
         let members = led_members(&client).await?;
@@ -90,7 +90,7 @@ async fn carry_out(args: &ReplaceArgs, io: &mut Io<'_>) -> Result<(u64, MemberRo
                 }
                 let newcomer = Newcomer { id: args.id, addr, votes: false };
                 let id = add(&client, &newcomer, deadline, io).await?;
-                if !std::mem::replace(&mut has_joined, true) && args.client.output != Format::Json {
+                if !std::mem::replace(&mut has_joined, true) && !io.is_json() {
                     io.clear_progress();
                     io.line(&format!("node {id} at {addr} is a learner and has caught up"))?;
                     io.out.flush()?;

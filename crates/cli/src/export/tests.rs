@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::*;
 use crate::testing::Captured;
+use serde_json::Value;
 
 fn page(items: &[(&str, Option<i64>)], cursor: Option<&str>) -> Step {
     let item = |(key, lease): &(&str, Option<i64>)| {

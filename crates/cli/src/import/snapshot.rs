@@ -16,9 +16,8 @@ use kvorum_etcd_snapshot::{Event, Keys, ReadError, Reader, Revision};
 use serde_json::json;
 
 use super::{Record, Source, access, run, summary};
-use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::Io;
+use crate::output::{Io, Object};
 
 /// How far revisions go on beyond the snapshot's unless told otherwise: more than were written
 /// after it.
@@ -31,7 +30,6 @@ pub(super) async fn import(
     client: &Client,
     path: &Path,
     leap: Option<i64>,
-    format: Format,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let damaged = |error: ReadError| Failure::cannot_read(path, error);
@@ -47,15 +45,12 @@ pub(super) async fn import(
     imported.revision = imported.revision.or(bumped);
     let detached = source.leased;
     let carried = access::carry(client, &reader, io).await?;
-    if format == Format::Json {
-        let mut done = json!({
+    if io.is_json() {
+        let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,
             "bumped_revision": bumped, "leases_dropped": leases, "keys_without_their_lease": detached
         });
-        if let (Some(carried), Some(done)) = (carried, done.as_object_mut()) {
-            done.insert("access".to_owned(), json!(carried));
-        }
-        return io.line(&done.to_string());
+        return io.json(&Object::new(done).some("access", carried));
     }
     io.line(&format!("{} of etcd's revision {revision}", summary(&imported)))?;
     if let Some(bumped) = bumped {

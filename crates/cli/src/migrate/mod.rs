@@ -33,7 +33,7 @@ use self::comparison::{Comparison, count_keys};
 use self::feed::Feed;
 use self::replay::Replay;
 use self::side::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
-use crate::args::{Format, OutputArgs, help};
+use crate::args::{OutputArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::login::LoginArgs;
 use crate::output::{Io, counted};
@@ -100,14 +100,10 @@ pub struct MigrateArgs {
     #[command(flatten)]
     login: LoginArgs,
     #[command(flatten)]
-    output: OutputArgs,
+    pub(crate) output: OutputArgs,
 }
 
 impl MigrateArgs {
-    pub(crate) fn format(&self) -> Format {
-        self.output.form
-    }
-
     /// The end of a run that is ended from outside.
     fn interrupted(&self, phase: Phase) -> Result<(), Failure> {
         let goes_on = Some("the new cluster keeps what it has, and the next run goes on from there");
@@ -197,7 +193,7 @@ impl Run<'_> {
             feed = new.map(|_| Feed::start(Arc::clone(self.old), revision + 1));
             let saved = copy::save(self.old, path, io).await?;
             io.clear_progress();
-            io.done(self.args.format(), &saved.text(), &saved.json())?;
+            io.done(&saved.text(), &saved.json())?;
             io.out.flush()?;
             saved_revision = Some(saved.revision);
         }
@@ -220,7 +216,7 @@ impl Run<'_> {
         let keys = count_keys(new, revision).await?;
         io.clear_progress();
         let text = format!("equal at revision {revision}: {}", counted(keys, "key"));
-        io.done(self.args.format(), &text, &json!({ "equal_at": revision, "keys": keys }))?;
+        io.done(&text, &json!({ "equal_at": revision, "keys": keys }))?;
         io.out.flush()?;
         io.stage("following the old cluster until Ctrl-C");
         self.enter(Phase::Follow);
@@ -377,6 +373,6 @@ impl Run<'_> {
             "leases": leases,
             "users_without_password": without_password,
         });
-        io.done(self.args.format(), &lines.join("\n"), &json)
+        io.done(&lines.join("\n"), &json)
     }
 }

@@ -3,16 +3,15 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use serde_json::Map;
 
 use super::compare::Comparison;
 use super::shown::Printer;
 use super::state::State;
 use super::{ArchiveArgs, Stored};
-use crate::args::{ClientArgs, Format, bytes, help};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::Failure;
 use crate::moment::{Moment, parse_point};
-use crate::output::Io;
+use crate::output::{Io, Object};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum diff --from '10m ago'
@@ -73,7 +72,6 @@ impl DiffArgs {
 
 pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let prefix = args.prefix.map(bytes).unwrap_or_default();
-    let form = args.client.output;
     let (from, to) = if let Some((from, to)) = args.stored {
         (State::Stored(from), State::Stored(to))
     } else {
@@ -85,15 +83,15 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         };
         (State::at(&client, args.from).await?, to)
     };
-    let mut printer = Printer::new(form, args.keys_only);
+    let mut printer = Printer::new(args.keys_only);
     // A state that can't be read fails before anything is printed.
     let mut comparison = Comparison::open(&from, &to, &prefix, args.keys_only).await?;
-    printer.begin(io, &from, &to)?;
+    Printer::begin(io, &from, &to)?;
     while let Some(found) = comparison.next().await? {
         printer.print(io, &found)?;
     }
-    printer.end(io, Map::new())?;
-    if form != Format::Json {
+    printer.end(io, Object::default())?;
+    if !io.is_json() {
         io.out.flush()?;
         // The output holds differences alone, so that it can be piped on.
         io.note(&printer.summary());

@@ -4,16 +4,15 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{History, HistoryOptions, KeyVersion, insert_bytes};
-use serde_json::{Map, Value};
+use kvorum_client::{History, HistoryOptions, KeyVersion};
 
 use super::shown::shown_value;
 use super::state::stored;
 use super::{ArchiveArgs, Stored};
-use crate::args::{ClientArgs, Format, bytes, help};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
 use crate::moment::{Moment, parse_point, written_time};
-use crate::output::{Io, escape, item_json, or_dash};
+use crate::output::{Io, Object, escape, item_json, key_json, or_dash};
 
 /// Versions that are asked for at once, fewer than any node refuses.
 const AT_ONCE: u64 = 100;
@@ -80,12 +79,12 @@ pub(crate) async fn history(args: HistoryArgs, io: &mut Io<'_>) -> Result<(), Fa
         return Err(Failure::new(Exit::NotFound, "not_found", message)
             .hint("an archive or a backup may reach back further: see --archive and --at"));
     }
-    if args.client.output == Format::Json {
-        return io.line(&json(&key, &history).to_string());
+    if io.is_json() {
+        return io.json(&json(&key, &history));
     }
     let older = history.versions.iter().skip(1).map(value).chain([Bytes::new()]).collect::<Vec<_>>();
-    let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older)).collect();
-    io.rows(args.client.output, &["REVISION", "TIME", "CHANGE", "VALUE"], rows)?;
+    let rows = history.versions.iter().zip(&older).map(|(version, older)| row(version, older));
+    io.rows(&["REVISION", "TIME", "CHANGE", "VALUE"], rows)?;
     let first = history.versions.pop();
     let is_cut = first.and_then(|first| first.item).is_some_and(|item| item.version > 1);
     let note = if history.more {
@@ -141,23 +140,15 @@ fn row(version: &KeyVersion, older: &Bytes) -> Vec<String> {
     ]
 }
 
-fn json(key: &Bytes, history: &History) -> Value {
-    let versions = history.versions.iter().map(|version| {
-        let mut object = version.item.as_ref().map(item_json).unwrap_or_default();
-        for name in ["key", "key_base64", "mod_revision"] {
-            object.remove(name);
-        }
-        let kind = if version.item.is_some() { "put" } else { "delete" };
-        object.insert("type".to_owned(), kind.into());
-        object.insert("revision".to_owned(), version.revision.into());
-        object.insert("time_ms".to_owned(), version.time_ms.into());
-        Value::from(object)
+fn json(key: &Bytes, history: &History) -> Object {
+    let versions = history.versions.iter().map(|KeyVersion { revision, item, time_ms }| {
+        let kind = if item.is_some() { "put" } else { "delete" };
+        let item = item.as_ref().map(item_json).unwrap_or_default().without(&["key", "mod_revision"]);
+        item.with("type", kind).with("revision", revision).with("time_ms", time_ms)
     });
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", key);
-    object.insert("revision".to_owned(), history.revision.into());
-    object.insert("compacted_revision".to_owned(), history.compacted_revision.into());
-    object.insert("versions".to_owned(), versions.collect());
-    object.insert("more".to_owned(), history.more.into());
-    object.into()
+    key_json(key)
+        .with("revision", history.revision)
+        .with("compacted_revision", history.compacted_revision)
+        .with("versions", versions.collect::<Vec<_>>())
+        .with("more", history.more)
 }

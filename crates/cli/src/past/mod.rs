@@ -105,7 +105,7 @@ impl Command {
 
     /// Whether results and errors are printed for programs.
     pub fn prints_json(&self) -> bool {
-        self.format() == crate::args::Format::Json
+        self.options().1 == crate::args::Format::Json
     }
 }
 

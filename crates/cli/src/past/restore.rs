@@ -8,8 +8,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use kvorum_client::insert_bytes;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::Stored;
 use super::compare::Comparison;
@@ -19,7 +18,7 @@ use super::write::{Part, Writer};
 use crate::args::{ClientArgs, ConnectionArgs, Format, bytes};
 use crate::failure::{Exit, Failure};
 use crate::moment::Moment;
-use crate::output::{Io, Streams, counted, escape};
+use crate::output::{Io, Object, Streams, counted, escape, key_json};
 use crate::signals::StopSignals;
 
 /// Keys that were left alone and are named in a text.
@@ -56,7 +55,7 @@ impl PutBackArgs {
     }
 
     fn new(prefix: OsString, past: Wanted, connection: ConnectionArgs) -> Self {
-        let client = ClientArgs::new(connection, Format::Text);
+        let client = ClientArgs::new(connection, false);
         Self { prefix: bytes(prefix), past, dry_run: false, yes: false, client }
     }
 
@@ -74,9 +73,8 @@ impl PutBackArgs {
 
     /// Prints for programs.
     #[must_use]
-    pub fn json(mut self, json: bool) -> Self {
-        self.client.output = if json { Format::Json } else { Format::Text };
-        self
+    pub fn json(self, json: bool) -> Self {
+        Self { client: ClientArgs::new(self.client.connection, json), ..self }
     }
 }
 
@@ -99,13 +97,12 @@ pub fn running_cluster(connection: &ConnectionArgs, json: bool) -> Result<Option
 
 async fn cluster_id(connection: &ConnectionArgs, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
     connection.login.ask(io)?;
-    let client = ClientArgs::new(connection.clone(), Format::Text).client()?;
+    let client = ClientArgs::new(connection.clone(), false).client()?;
     Ok(client.status().await?.cluster_id)
 }
 
 pub(crate) async fn put_back(args: PutBackArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let form = args.client.output;
     let now = State::now(&client, &args.prefix).await?;
     let past = match args.past {
         Wanted::Running(moment) => State::at(&client, moment).await?,
@@ -113,13 +110,13 @@ pub(crate) async fn put_back(args: PutBackArgs, io: &mut Io<'_>) -> Result<(), F
     };
     // A state that can't be read fails before anything is printed.
     let mut comparison = Comparison::open(&now, &past, &args.prefix, false).await?;
-    let mut printer = Printer::new(form, false);
-    printer.begin(io, &now, &past)?;
+    let mut printer = Printer::new(false);
+    Printer::begin(io, &now, &past)?;
     while let Some(found) = comparison.next().await? {
         printer.print(io, &found)?;
     }
     let count = printer.count();
-    if form != Format::Json {
+    if !io.is_json() {
         io.line(&printer.summary())?;
     }
     let goes_on = count > 0 && !args.dry_run && (args.yes || confirm(io, count, &past)?);
@@ -132,14 +129,14 @@ pub(crate) async fn put_back(args: PutBackArgs, io: &mut Io<'_>) -> Result<(), F
         end.map_err(|failure| broken_off(failure, &writer, count, &past))?;
     }
     printer.end(io, told(&writer, args.dry_run))?;
-    if form != Format::Json {
+    if !io.is_json() {
         if goes_on {
             io.line(&outcome(&writer))?;
         } else if count > 0 {
             io.line("nothing was changed")?;
         }
     }
-    if writer.without_lease > 0 && form != Format::Json {
+    if writer.without_lease > 0 && !io.is_json() {
         io.out.flush()?;
         let lost = writer.without_lease;
         io.note(&format!("warning: {lost} of the keys had a lease that has ended, and came back without it"));
@@ -218,21 +215,13 @@ fn outcome(writer: &Writer<'_>) -> String {
 }
 
 /// The written keys, for programs.
-fn told(writer: &Writer<'_>, dry_run: bool) -> Map<String, Value> {
+fn told(writer: &Writer<'_>, dry_run: bool) -> Object {
     let parts = writer.parts.iter().map(|part| json!({ "revision": part.revision, "keys": part.keys }));
-    let left_alone = writer.named.iter().map(|key| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", key);
-        Value::from(object)
-    });
-    let fields: [(&str, Value); 5] = [
-        ("written", writer.written().into()),
-        ("parts", parts.collect()),
-        ("left_alone", left_alone.collect()),
-        ("without_lease", writer.without_lease.into()),
-        ("dry_run", dry_run.into()),
-    ];
-    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    Object::new(
+        json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
+    )
+    .with("parts", parts.collect::<Vec<_>>())
+    .with("left_alone", writer.named.iter().map(key_json).collect::<Vec<_>>())
 }
 
 /// The failure to put back keys that somebody has written meanwhile.

@@ -1,14 +1,14 @@
 //! Differences as people and programs read them.
 
 use kvorum_client::Item;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::compare::Difference;
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::{Io, escape, human_size, item_json};
+use crate::output::{Io, Object, escape, human_size, item_json, key_json};
 
 /// The most characters of a text that a line shows.
 const WIDEST: usize = 160;
@@ -19,7 +19,6 @@ const HASH_BYTES: usize = 8;
 
 /// Prints differences as they are found, and counts them.
 pub(super) struct Printer {
-    form: Format,
     keys_only: bool,
     separator: &'static str,
     pub(super) added: u64,
@@ -28,8 +27,8 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    pub(super) fn new(form: Format, keys_only: bool) -> Self {
-        Self { form, keys_only, separator: "\n", added: 0, removed: 0, changed: 0 }
+    pub(super) fn new(keys_only: bool) -> Self {
+        Self { keys_only, separator: "\n", added: 0, removed: 0, changed: 0 }
     }
 
     /// How many keys differ.
@@ -38,8 +37,8 @@ impl Printer {
     }
 
     /// Names the two states.
-    pub(super) fn begin(&self, io: &mut Io<'_>, from: &State, to: &State) -> Result<(), Failure> {
-        match self.form {
+    pub(super) fn begin(io: &mut Io<'_>, from: &State, to: &State) -> Result<(), Failure> {
+        match io.format {
             Format::Json => {
                 let (from, to) = (from.json(), to.json());
                 Ok(write!(io.out, "{{\"from\":{from},\"to\":{to},\"changes\":[")?)
@@ -58,9 +57,9 @@ impl Printer {
                 (_, None) => self.removed += 1,
                 (Some(_), Some(_)) => self.changed += 1,
             }
-            match self.form {
+            match io.format {
                 Format::Json => {
-                    write!(io.out, "{}{}", self.separator, Value::from(self.json(difference)))?;
+                    write!(io.out, "{}{}", self.separator, json!(self.json(difference)))?;
                     self.separator = ",\n";
                 }
                 Format::Text | Format::Table => self.text(io, difference)?,
@@ -90,42 +89,27 @@ impl Printer {
         Ok(())
     }
 
-    fn json(&self, Difference { key, from, to }: &Difference) -> Map<String, Value> {
+    fn json(&self, Difference { key, from, to }: &Difference) -> Object {
         let kind = match (from, to) {
             (None, _) => "added",
             (_, None) => "removed",
             (Some(_), Some(_)) => "changed",
         };
-        let state = |item: &Option<Item>| {
-            let mut state = item_json(item.as_ref()?);
-            state.remove("key");
-            state.remove("key_base64");
-            if self.keys_only {
-                state.remove("value");
-                state.remove("value_base64");
-            }
-            Some(Value::from(state))
-        };
-        let mut object = Map::new();
-        object.insert("type".to_owned(), kind.into());
-        kvorum_client::insert_bytes(&mut object, "key", key);
-        object.insert("from".to_owned(), state(from).into());
-        object.insert("to".to_owned(), state(to).into());
-        object
+        let left_out: &[&str] = if self.keys_only { &["key", "value"] } else { &["key"] };
+        let state = |item: &Option<Item>| item.as_ref().map(|item| item_json(item).without(left_out));
+        key_json(key).with("type", kind).with("from", state(from)).with("to", state(to))
     }
 
     /// Ends the output, in JSON with `more` fields.
-    pub(super) fn end(&self, io: &mut Io<'_>, more: Map<String, Value>) -> Result<(), Failure> {
-        if self.form != Format::Json {
+    pub(super) fn end(&self, io: &mut Io<'_>, more: Object) -> Result<(), Failure> {
+        if !io.is_json() {
             return Ok(());
         }
-        let mut counts = json!({ "added": self.added, "removed": self.removed, "changed": self.changed });
-        if let Some(counts) = counts.as_object_mut() {
-            counts.extend(more);
-        }
+        let counts =
+            more.with("added", self.added).with("removed", self.removed).with("changed", self.changed);
         let end = if self.separator == "\n" { "" } else { "\n" };
         // The object that has begun goes on with the fields of this one.
-        let counts = counts.to_string();
+        let counts = json!(counts).to_string();
         io.line(&format!("{end}],{}", counts.strip_prefix('{').unwrap_or(&counts)))
     }
 

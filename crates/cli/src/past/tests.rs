@@ -129,7 +129,7 @@ async fn put_back(
     choose: impl FnOnce(PutBackArgs) -> PutBackArgs,
 ) -> Exit {
     let parsed = parse(&["get", "k", "--endpoints", node.addr()]).unwrap();
-    let connection = parsed.client().unwrap().connection.clone();
+    let connection = parsed.options().0.unwrap().connection.clone();
     let args = PutBackArgs::of_cluster("".into(), Moment::Revision(5), connection);
     let command = Command::PutBack(Box::new(choose(args)));
     crate::run_with(command, clap::Command::default, &mut captured.io()).await
@@ -144,7 +144,7 @@ async fn the_running_cluster_tells_its_id() {
 
     let node = Scripted::steps([Step::reply(200, STATUS)]).await;
     let connection = parse(&["get", "k", "--endpoints", node.addr()]).unwrap();
-    let connection = connection.client().unwrap().connection.clone();
+    let connection = connection.options().0.unwrap().connection.clone();
     let asking = tokio::task::spawn_blocking(move || running_cluster(&connection, false));
     assert_eq!(asking.await.unwrap(), Ok(Some("00000000000000ab".to_owned())));
 }
