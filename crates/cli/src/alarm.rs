@@ -1,6 +1,6 @@
 //! `alarm`: what keeps the cluster from being written to or read, and its end.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use kvorum_client::Alarm;
 use serde::Serialize;
 
@@ -19,15 +19,9 @@ CORRUPT is raised, nothing can be read or written."
 const LIST_HELP: &str = help!("  kvorum alarm list\n  kvorum alarm list -o json");
 const DISARM_HELP: &str = help!("  kvorum alarm disarm\n  kvorum alarm disarm nospace --member 2");
 
-/// Arguments of `alarm`.
-#[derive(Debug, Args)]
-pub struct AlarmArgs {
-    #[command(subcommand)]
-    action: AlarmAction,
-}
-
+/// The subcommands of `alarm`.
 #[derive(Debug, Subcommand)]
-enum AlarmAction {
+pub enum AlarmAction {
     /// List the raised alarms
     #[command(after_help = LIST_HELP)]
     List {
@@ -49,7 +43,7 @@ enum AlarmAction {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum AlarmKind {
+pub enum AlarmKind {
     /// A disk is nearly full.
     Nospace,
     /// The data of a member differs.
@@ -66,16 +60,16 @@ impl AlarmKind {
     }
 }
 
-impl AlarmArgs {
+impl AlarmAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            AlarmAction::List { client } | AlarmAction::Disarm { client, .. } => client,
+        match self {
+            Self::List { client } | Self::Disarm { client, .. } => client,
         }
     }
 }
 
-pub(crate) async fn alarm(args: AlarmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn alarm(action: AlarmAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         AlarmAction::List { client } => {
             let raised = client.client()?.alarms().await?;
             print("", &raised.alarms, &raised, io)

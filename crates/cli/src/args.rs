@@ -59,7 +59,7 @@ pub(crate) enum Format {
 
 /// The options for the form of what is printed.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct OutputArgs {
+pub struct OutputArgs {
     /// The form of what is printed
     #[arg(
         id = "output",
@@ -168,7 +168,7 @@ pub struct ConnectionArgs {
 /// The same, and the form of what is printed.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output")]
-pub(crate) struct ClientArgs {
+pub struct ClientArgs {
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
     #[command(flatten)]

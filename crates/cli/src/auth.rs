@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use kvorum_client::{Error, Range, Right};
 use serde_json::json;
 
@@ -45,15 +45,9 @@ const CAN_HELP: &str = help!(
 The exit code is 0 if the user may, and 4 if not."
 );
 
-/// Arguments of `auth`.
-#[derive(Debug, Args)]
-pub struct AuthArgs {
-    #[command(subcommand)]
-    action: AuthAction,
-}
-
+/// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
-enum AuthAction {
+pub enum AuthAction {
     /// Ask every caller who it is, and make the first administrator
     #[command(after_help = ENABLE_HELP)]
     Enable {
@@ -95,26 +89,26 @@ enum AuthAction {
 
 /// Half of what may be done with keys.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum RightArg {
+pub enum RightArg {
     /// To read them.
     Read,
     /// To write them.
     Write,
 }
 
-impl AuthArgs {
+impl AuthAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            AuthAction::Enable { client, .. }
-            | AuthAction::Disable { client }
-            | AuthAction::Status { client }
-            | AuthAction::Can { client, .. } => client,
+        match self {
+            Self::Enable { client, .. }
+            | Self::Disable { client }
+            | Self::Status { client }
+            | Self::Can { client, .. } => client,
         }
     }
 }
 
-pub(crate) async fn auth(args: AuthArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         AuthAction::Enable { new_password, client } => enable(&new_password, &client, io).await,
         AuthAction::Disable { client } => {
             client.client()?.auth_disable().await?;

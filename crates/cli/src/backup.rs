@@ -10,7 +10,7 @@ mod when;
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use kvorum_backup::{Header, ReadError, Verified};
 use serde_json::{Value, json};
 
@@ -91,15 +91,9 @@ from, and both have one id. `kvorum backup status` then tells the trouble, and `
 asks which one is meant, until this command has said it. Nothing is removed."
 );
 
-/// Arguments of `backup`.
-#[derive(Debug, Args)]
-pub struct BackupArgs {
-    #[command(subcommand)]
-    action: BackupAction,
-}
-
+/// The subcommands of `backup`.
 #[derive(Debug, Subcommand)]
-enum BackupAction {
+pub enum BackupAction {
     /// Store everything in one file, while the cluster goes on
     #[command(after_help = CREATE_HELP)]
     Create(Box<CreateArgs>),
@@ -153,22 +147,22 @@ enum BackupAction {
     Confirm(ConfirmArgs),
 }
 
-impl BackupArgs {
+impl BackupAction {
     /// The options by which it speaks to the cluster, if it does, and the form of what is printed.
     pub(crate) fn options(&self) -> (Option<&ClientArgs>, Format) {
-        match &self.action {
-            BackupAction::Create(args) => args.client.used_if(true),
-            BackupAction::Status(args) => args.client.used_if(args.from.is_none()),
-            BackupAction::Verify { output, .. }
-            | BackupAction::List { output, .. }
-            | BackupAction::Prune { output, .. }
-            | BackupAction::Confirm(ConfirmArgs { output, .. }) => (None, output.form),
+        match self {
+            Self::Create(args) => args.client.used_if(true),
+            Self::Status(args) => args.client.used_if(args.from.is_none()),
+            Self::Verify { output, .. }
+            | Self::List { output, .. }
+            | Self::Prune { output, .. }
+            | Self::Confirm(ConfirmArgs { output, .. }) => (None, output.form),
         }
     }
 }
 
-pub(crate) async fn backup(args: BackupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn backup(action: BackupAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         BackupAction::Create(args) => create::create(&args, io).await,
         BackupAction::Verify { files, .. } => verify(&files, io),
         BackupAction::List { path, .. } => folder::list(&path, io),

@@ -52,15 +52,9 @@ pub(crate) const INIT_HELP: &str = help!(
 Run it once, for one node. All nodes that are named must be running and fresh."
 );
 
-/// Arguments of `member`.
-#[derive(Debug, Args)]
-pub struct MemberArgs {
-    #[command(subcommand)]
-    action: MemberAction,
-}
-
+/// The subcommands of `member`.
 #[derive(Debug, Subcommand)]
-enum MemberAction {
+pub enum MemberAction {
     /// List the members
     #[command(after_help = LIST_HELP)]
     List {
@@ -105,27 +99,21 @@ enum MemberAction {
     },
 }
 
-impl MemberArgs {
+impl MemberAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            MemberAction::List { client }
-            | MemberAction::Add { client, .. }
-            | MemberAction::Promote { client, .. }
-            | MemberAction::Remove { client, .. } => client,
-            MemberAction::Replace(args) => &args.client,
+        match self {
+            Self::List { client }
+            | Self::Add { client, .. }
+            | Self::Promote { client, .. }
+            | Self::Remove { client, .. } => client,
+            Self::Replace(args) => &args.client,
         }
     }
 }
 
-/// Arguments of `leader`.
-#[derive(Debug, Args)]
-pub struct LeaderArgs {
-    #[command(subcommand)]
-    action: LeaderAction,
-}
-
+/// The subcommands of `leader`.
 #[derive(Debug, Subcommand)]
-enum LeaderAction {
+pub enum LeaderAction {
     /// Hand leadership to another voter
     #[command(after_help = TRANSFER_HELP)]
     Transfer {
@@ -136,9 +124,9 @@ enum LeaderAction {
     },
 }
 
-impl LeaderArgs {
+impl LeaderAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        let LeaderAction::Transfer { client, .. } = &self.action;
+        let Self::Transfer { client, .. } = self;
         client
     }
 }
@@ -172,8 +160,8 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Pause between two looks at a node that catches up, and before a call is repeated.
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) async fn member(args: MemberArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         MemberAction::List { client } => list(&client, io).await,
         MemberAction::Add { id, addr, promote, client } => {
             let nodes = client.client_within(ADD_TIMEOUT)?;
@@ -300,8 +288,8 @@ async fn watched<T>(
     }
 }
 
-pub(crate) async fn leader(args: LeaderArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let LeaderAction::Transfer { id, client } = args.action;
+pub(crate) async fn leader(action: LeaderAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    let LeaderAction::Transfer { id, client } = action;
     let leader = client.client()?.transfer_leader(id).await?;
     io.done(&format!("node {leader} leads"), &json!({ "leader_id": leader }))
 }

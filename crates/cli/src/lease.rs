@@ -1,6 +1,6 @@
 //! `lease`: grants, renews, shows and revokes leases.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use kvorum_client::{Error, Lease, LeaseStatus};
 use serde_json::json;
 
@@ -23,15 +23,9 @@ const KEEP_ALIVE_HELP: &str = help!("  kvorum lease keep-alive 7\n  kvorum lease
 const LIST_HELP: &str = help!("  kvorum lease list\n  kvorum lease list -o json");
 const SHOW_HELP: &str = help!("  kvorum lease show 7\n  kvorum lease show 7 --keys");
 
-/// Arguments of `lease`.
-#[derive(Debug, Args)]
-pub struct LeaseArgs {
-    #[command(subcommand)]
-    action: LeaseAction,
-}
-
+/// The subcommands of `lease`.
 #[derive(Debug, Subcommand)]
-enum LeaseAction {
+pub enum LeaseAction {
     /// Grant a lease and print its id
     #[command(after_help = GRANT_HELP)]
     Grant {
@@ -85,20 +79,20 @@ enum LeaseAction {
     },
 }
 
-impl LeaseArgs {
+impl LeaseAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            LeaseAction::Grant { client, .. }
-            | LeaseAction::Revoke { client, .. }
-            | LeaseAction::KeepAlive { client, .. }
-            | LeaseAction::List { client }
-            | LeaseAction::Show { client, .. } => client,
+        match self {
+            Self::Grant { client, .. }
+            | Self::Revoke { client, .. }
+            | Self::KeepAlive { client, .. }
+            | Self::List { client }
+            | Self::Show { client, .. } => client,
         }
     }
 }
 
-pub(crate) async fn lease(args: LeaseArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         LeaseAction::Grant { ttl, id, client } => {
             let lease = client.client()?.lease_grant(ttl, id).await?;
             print_lease(&lease, &lease.id.to_string(), io)

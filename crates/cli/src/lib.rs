@@ -40,20 +40,20 @@ mod txn;
 mod user;
 mod watch;
 
-use alarm::AlarmArgs;
+use alarm::AlarmAction;
 pub use args::ConnectionArgs;
 use args::{ClientArgs, Format, help};
-use auth::AuthArgs;
-use backup::BackupArgs;
+use auth::AuthAction;
+use backup::BackupAction;
 use bump::BumpArgs;
 use cert::CertArgs;
-use cluster::{InitArgs, LeaderArgs, MemberArgs, SnapshotArgs};
+use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs};
 use compact::CompactArgs;
 use export::ExportArgs;
 use failure::{Exit, Failure};
 use import::ImportArgs;
 use kv::{DelArgs, GetArgs, PutArgs};
-use lease::LeaseArgs;
+use lease::LeaseAction;
 use local::LocalArgs;
 use lock::{ElectArgs, LockArgs};
 use man::ManArgs;
@@ -61,12 +61,12 @@ use migrate::MigrateArgs;
 pub use output::counted;
 use output::{Io, Streams};
 use past::{DiffArgs, HistoryArgs, PutBackArgs};
-use quota::QuotaArgs;
-use role::RoleArgs;
+use quota::QuotaAction;
+use role::RoleAction;
 use scan::ScanArgs;
 use status::StatusArgs;
 use txn::TxnArgs;
-use user::UserArgs;
+use user::UserAction;
 use watch::WatchArgs;
 
 /// The client subcommands of `kvorum`; flattened into the binary's own enum.
@@ -103,8 +103,8 @@ pub enum Command {
     #[command(skip)]
     PutBack(Box<PutBackArgs>),
     /// Grant, renew, show and revoke leases
-    #[command(after_help = lease::HELP)]
-    Lease(Box<LeaseArgs>),
+    #[command(subcommand, after_help = lease::HELP)]
+    Lease(Box<LeaseAction>),
     /// Hold a lock, while a command runs or until Ctrl-C
     #[command(after_help = lock::LOCK_HELP)]
     Lock(Box<LockArgs>),
@@ -127,32 +127,32 @@ pub enum Command {
     #[command(after_help = migrate::HELP)]
     Migrate(Box<MigrateArgs>),
     /// Store all of the cluster in a file, and look after such files
-    #[command(after_help = backup::HELP)]
-    Backup(Box<BackupArgs>),
+    #[command(subcommand, after_help = backup::HELP)]
+    Backup(Box<BackupAction>),
     /// Show every node of the cluster and how it is
     #[command(after_help = status::HELP)]
     Status(Box<StatusArgs>),
     /// Show and change the cluster's members
-    #[command(after_help = cluster::MEMBER_HELP)]
-    Member(Box<MemberArgs>),
+    #[command(subcommand, after_help = cluster::MEMBER_HELP)]
+    Member(Box<MemberAction>),
     /// Hand leadership over
-    #[command(after_help = cluster::LEADER_HELP)]
-    Leader(Box<LeaderArgs>),
+    #[command(subcommand, after_help = cluster::LEADER_HELP)]
+    Leader(Box<LeaderAction>),
     /// Show the raised alarms, and disarm them
-    #[command(after_help = alarm::HELP)]
-    Alarm(Box<AlarmArgs>),
+    #[command(subcommand, after_help = alarm::HELP)]
+    Alarm(Box<AlarmAction>),
     /// Limit how many bytes the keys with a prefix may take
-    #[command(after_help = quota::HELP)]
-    Quota(Box<QuotaArgs>),
+    #[command(subcommand, after_help = quota::HELP)]
+    Quota(Box<QuotaAction>),
     /// Ask callers who they are, or stop it; tell whether a user may do something
-    #[command(after_help = auth::HELP)]
-    Auth(Box<AuthArgs>),
+    #[command(subcommand, after_help = auth::HELP)]
+    Auth(Box<AuthAction>),
     /// Show, add, change and delete users
-    #[command(after_help = user::HELP)]
-    User(Box<UserArgs>),
+    #[command(subcommand, after_help = user::HELP)]
+    User(Box<UserAction>),
     /// Show, add and delete roles, and change their rights to keys
-    #[command(after_help = role::HELP)]
-    Role(Box<RoleArgs>),
+    #[command(subcommand, after_help = role::HELP)]
+    Role(Box<RoleAction>),
     /// Make, show and revoke the certificates of nodes and clients
     #[command(after_help = cert::HELP)]
     Cert(Box<CertArgs>),
@@ -198,22 +198,22 @@ impl Command {
             Self::History(args) => return args.client.used_if(args.asks_nodes()),
             Self::Diff(args) => return args.client.used_if(args.asks_nodes()),
             Self::PutBack(args) => &args.client,
-            Self::Lease(args) => args.client(),
+            Self::Lease(action) => action.client(),
             Self::Lock(args) => &args.client,
             Self::Elect(args) => &args.client,
             Self::Compact(args) => &args.client,
             Self::BumpRevision(args) => &args.client,
             Self::Export(args) => &args.client,
             Self::Import(args) => &args.client,
-            Self::Backup(args) => return args.options(),
+            Self::Backup(action) => return action.options(),
             Self::Status(args) => &args.client,
-            Self::Member(args) => args.client(),
-            Self::Leader(args) => args.client(),
-            Self::Alarm(args) => args.client(),
-            Self::Quota(args) => args.client(),
-            Self::Auth(args) => args.client(),
-            Self::User(args) => args.client(),
-            Self::Role(args) => args.client(),
+            Self::Member(action) => action.client(),
+            Self::Leader(action) => action.client(),
+            Self::Alarm(action) => action.client(),
+            Self::Quota(action) => action.client(),
+            Self::Auth(action) => action.client(),
+            Self::User(action) => action.client(),
+            Self::Role(action) => action.client(),
             Self::Snapshot(args) => &args.client,
             Self::Init(args) => &args.client,
             Self::Cert(args) => return (None, args.format()),
@@ -273,7 +273,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::History(args) => past::history(*args, io).await,
         Command::Diff(args) => past::diff(*args, io).await,
         Command::PutBack(args) => past::put_back(*args, io).await,
-        Command::Lease(args) => lease::lease(*args, io).await,
+        Command::Lease(action) => lease::lease(*action, io).await,
         Command::Lock(args) => lock::lock(*args, io).await,
         Command::Elect(args) => lock::elect(*args, io).await,
         Command::Compact(args) => compact::compact(*args, io).await,
@@ -281,15 +281,15 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Export(args) => export::export(*args, io).await,
         Command::Import(args) => import::import(*args, io).await,
         Command::Migrate(args) => migrate::migrate(*args, io).await,
-        Command::Backup(args) => backup::backup(*args, io).await,
+        Command::Backup(action) => backup::backup(*action, io).await,
         Command::Status(args) => status::status(*args, io).await,
-        Command::Member(args) => cluster::member(*args, io).await,
-        Command::Leader(args) => cluster::leader(*args, io).await,
-        Command::Alarm(args) => alarm::alarm(*args, io).await,
-        Command::Quota(args) => quota::quota(*args, io).await,
-        Command::Auth(args) => auth::auth(*args, io).await,
-        Command::User(args) => user::user(*args, io).await,
-        Command::Role(args) => role::role(*args, io).await,
+        Command::Member(action) => cluster::member(*action, io).await,
+        Command::Leader(action) => cluster::leader(*action, io).await,
+        Command::Alarm(action) => alarm::alarm(*action, io).await,
+        Command::Quota(action) => quota::quota(*action, io).await,
+        Command::Auth(action) => auth::auth(*action, io).await,
+        Command::User(action) => user::user(*action, io).await,
+        Command::Role(action) => role::role(*action, io).await,
         Command::Cert(args) => cert::cert(*args, io),
         Command::Snapshot(args) => cluster::snapshot(*args, io).await,
         Command::Init(args) => cluster::init(*args, io).await,

@@ -187,7 +187,7 @@ fn no_terminal(what: &str) -> Failure {
 
 /// A new password; it is asked for unless one of these is given.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct NewPasswordArgs {
+pub struct NewPasswordArgs {
     /// The new password; it is asked for on the terminal unless given
     #[arg(long, value_name = "PASSWORD", conflicts_with = "new_password_file")]
     new_password: Option<String>,

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use kvorum_client::Quota;
 use serde_json::json;
 
@@ -29,15 +29,9 @@ beginning of /team-ab too."
 const LIST_HELP: &str = help!("  kvorum quota list\n  kvorum quota list -o json");
 const DELETE_HELP: &str = help!("  kvorum quota delete /team-a/");
 
-/// Arguments of `quota`.
-#[derive(Debug, Args)]
-pub struct QuotaArgs {
-    #[command(subcommand)]
-    action: QuotaAction,
-}
-
+/// The subcommands of `quota`.
 #[derive(Debug, Subcommand)]
-enum QuotaAction {
+pub enum QuotaAction {
     /// Let the keys with a prefix take so many bytes together
     #[command(after_help = SET_HELP)]
     Set {
@@ -65,12 +59,10 @@ enum QuotaAction {
     },
 }
 
-impl QuotaArgs {
+impl QuotaAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            QuotaAction::Set { client, .. }
-            | QuotaAction::List { client }
-            | QuotaAction::Delete { client, .. } => client,
+        match self {
+            Self::Set { client, .. } | Self::List { client } | Self::Delete { client, .. } => client,
         }
     }
 }
@@ -91,8 +83,8 @@ fn parse_size(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "write a size such as 500MiB".to_owned())
 }
 
-pub(crate) async fn quota(args: QuotaArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         QuotaAction::Set { prefix, limit, client } => {
             let quota = client.client()?.set_quota(bytes(prefix), limit).await?;
             io.done(&described(&quota), &quota_json(&quota))

@@ -38,15 +38,9 @@ const REVOKE_HELP: &str = help!(
 Name the keys as the role was granted them; `kvorum role get` shows that."
 );
 
-/// Arguments of `role`.
-#[derive(Debug, Args)]
-pub struct RoleArgs {
-    #[command(subcommand)]
-    action: RoleAction,
-}
-
+/// The subcommands of `role`.
 #[derive(Debug, Subcommand)]
-enum RoleAction {
+pub enum RoleAction {
     /// Add a role, which has no rights yet
     #[command(after_help = ADD_HELP)]
     Add {
@@ -104,7 +98,7 @@ enum RoleAction {
 
 /// A right to keys.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum RightArg {
+pub enum RightArg {
     /// To read them.
     Read,
     /// To write them.
@@ -126,7 +120,7 @@ impl From<RightArg> for Right {
 
 /// The keys of a right.
 #[derive(Debug, Args)]
-struct KeysArgs {
+pub struct KeysArgs {
     /// The key, or the beginning of several
     #[arg(required_unless_present = "all")]
     key: Option<OsString>,
@@ -159,21 +153,21 @@ impl KeysArgs {
     }
 }
 
-impl RoleArgs {
+impl RoleAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            RoleAction::Add { client, .. }
-            | RoleAction::List { client }
-            | RoleAction::Get { client, .. }
-            | RoleAction::Delete { client, .. }
-            | RoleAction::Grant { client, .. }
-            | RoleAction::Revoke { client, .. } => client,
+        match self {
+            Self::Add { client, .. }
+            | Self::List { client }
+            | Self::Get { client, .. }
+            | Self::Delete { client, .. }
+            | Self::Grant { client, .. }
+            | Self::Revoke { client, .. } => client,
         }
     }
 }
 
-pub(crate) async fn role(args: RoleArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn role(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         RoleAction::Add { role, client } => {
             client.client()?.role_add(&role).await?;
             io.done(&format!("the role {role} is added"), &json!({ "role": role }))

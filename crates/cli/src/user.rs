@@ -1,6 +1,6 @@
 //! `user`: users, their passwords and their roles.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use kvorum_client::{Client, Grant, Range, Right};
 use serde_json::json;
 
@@ -41,15 +41,9 @@ const GRANT_HELP: &str = help!(
 );
 const REVOKE_HELP: &str = help!("  kvorum user revoke bob billing");
 
-/// Arguments of `user`.
-#[derive(Debug, Args)]
-pub struct UserArgs {
-    #[command(subcommand)]
-    action: UserAction,
-}
-
+/// The subcommands of `user`.
 #[derive(Debug, Subcommand)]
-enum UserAction {
+pub enum UserAction {
     /// Add a user, who has no role yet
     #[command(after_help = ADD_HELP)]
     Add {
@@ -120,22 +114,22 @@ enum UserAction {
     },
 }
 
-impl UserArgs {
+impl UserAction {
     pub(crate) fn client(&self) -> &ClientArgs {
-        match &self.action {
-            UserAction::Add { client, .. }
-            | UserAction::List { client }
-            | UserAction::Get { client, .. }
-            | UserAction::Delete { client, .. }
-            | UserAction::Passwd { client, .. }
-            | UserAction::Grant { client, .. }
-            | UserAction::Revoke { client, .. } => client,
+        match self {
+            Self::Add { client, .. }
+            | Self::List { client }
+            | Self::Get { client, .. }
+            | Self::Delete { client, .. }
+            | Self::Passwd { client, .. }
+            | Self::Grant { client, .. }
+            | Self::Revoke { client, .. } => client,
         }
     }
 }
 
-pub(crate) async fn user(args: UserArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    match args.action {
+pub(crate) async fn user(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    match action {
         UserAction::Add { name, no_password, new_password, client } => {
             if name.contains(':') && !no_password {
                 let message =

@@ -14,7 +14,7 @@ use crate::output::Io;
 
 /// Arguments of `backup confirm`.
 #[derive(Debug, Args)]
-pub(super) struct ConfirmArgs {
+pub struct ConfirmArgs {
     /// The archive of the right one, as `backup status` calls it: an id, mostly with a dash and more digits
     #[arg(value_name = "CLUSTER")]
     cluster: String,

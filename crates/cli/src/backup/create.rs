@@ -34,7 +34,7 @@ const TOLD_EVERY: u64 = 4 << 20;
 
 /// Arguments of `backup create`.
 #[derive(Debug, Args)]
-pub(super) struct CreateArgs {
+pub struct CreateArgs {
     /// The file, or a folder in which it gets a name of its own
     #[arg(value_name = "FILE-OR-FOLDER", default_value = ".")]
     target: PathBuf,

@@ -23,7 +23,7 @@ const OLDEST_CHECK_MS: u64 = 2 * 86_400_000;
 
 /// Arguments of `backup status`.
 #[derive(Debug, Args)]
-pub(super) struct StatusArgs {
+pub struct StatusArgs {
     /// Read this archive, a folder or `s3://BUCKET/PREFIX`, and ask no node: for when none is left
     #[arg(long, value_name = "TARGET")]
     pub(super) from: Option<String>,

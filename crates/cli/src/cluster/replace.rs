@@ -35,7 +35,7 @@ const ELECTION: Duration = Duration::from_secs(10);
 
 /// Arguments of `member replace`.
 #[derive(Debug, Args)]
-pub(super) struct ReplaceArgs {
+pub struct ReplaceArgs {
     /// The id of the dead member
     dead: u64,
     /// The address at which the other nodes reach the new one, which runs already
