@@ -15,9 +15,9 @@ use clap::Args;
 use kvorum_client::{Item, ListOptions, Range, Scan};
 use serde_json::json;
 
-use crate::abandoned::remove_abandoned;
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
+use crate::files::{Unfinished, folder_of, remove_abandoned, sync_name};
 use crate::output::{Io, Object, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
@@ -144,8 +144,8 @@ async fn to_output(mut scan: Scan, io: &mut Io<'_>) -> Result<Exported, Failure>
 
 async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<Exported, Failure> {
     let cannot = |error: io::Error| Failure::cannot_write(path, error);
-    let (unfinished, file) = Unfinished::create(path).map_err(cannot)?;
-    let mut out = BufWriter::new(file);
+    let unfinished = create_beside(path).map_err(cannot)?;
+    let mut out = BufWriter::new(&unfinished.file);
     let mut exported = Exported::default();
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(&mut scan, &mut exported).await? {
@@ -155,58 +155,33 @@ async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<Exporte
     io.clear_progress();
     exported.revision = scan.revision();
     let written = out.into_inner().map_err(io::IntoInnerError::into_error).map_err(cannot)?;
-    written.sync_all().and_then(|()| unfinished.rename(path)).map_err(cannot)?;
+    written
+        .sync_all()
+        .and_then(|()| unfinished.rename(path))
+        .and_then(|()| sync_name(path))
+        .map_err(cannot)?;
     Ok(exported)
 }
 
-/// A file that is of no use unless it was renamed.
-struct Unfinished {
-    path: PathBuf,
-    renamed: bool,
-}
-
-impl Unfinished {
-    /// Creates it beside `path`, under a name that no other export writes to, and clears what killed ones
-    /// have left there.
-    fn create(path: &Path) -> io::Result<(Self, File)> {
-        if let Some(begin) = path.file_name().and_then(OsStr::to_str) {
-            let begin = format!("{begin}.unfinished-");
-            remove_abandoned(folder_of(path), |name| name.starts_with(&begin));
-        }
-        let mut name = path.as_os_str().to_owned();
-        name.push(format!(".unfinished-{}", std::process::id()));
-        loop {
-            match File::create_new(&name) {
-                Ok(file) => {
-                    // It only tells others that somebody writes here, and some file systems know no locks.
-                    let _ = file.try_lock();
-                    return Ok((Self { path: name.into(), renamed: false }, file));
-                }
-                // Ids of processes come again, and containers have the same ones.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => name.push("-"),
-                Err(error) => return Err(error),
+/// Creates a file beside `path`, under a name that no other export writes to, and clears what killed ones
+/// have left there.
+fn create_beside(path: &Path) -> io::Result<Unfinished> {
+    if let Some(begin) = path.file_name().and_then(OsStr::to_str) {
+        let begin = format!("{begin}.unfinished-");
+        remove_abandoned(folder_of(path), |name| name.starts_with(&begin));
+    }
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".unfinished-{}", std::process::id()));
+    loop {
+        match File::create_new(&name) {
+            Ok(file) => {
+                // It only tells others that somebody writes here, and some file systems know no locks.
+                let _ = file.try_lock();
+                return Ok(Unfinished::new(name.into(), file));
             }
-        }
-    }
-
-    /// Gives it its name, so that it has it after a power cut too.
-    fn rename(mut self, path: &Path) -> io::Result<()> {
-        std::fs::rename(&self.path, path)?;
-        self.renamed = true;
-        File::open(folder_of(path))?.sync_all()
-    }
-}
-
-/// The folder that a file is in, or is to be in.
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        // By then the name may be another's.
-        if !self.renamed {
-            let _ = std::fs::remove_file(&self.path);
+            // Ids of processes come again, and containers have the same ones.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => name.push("-"),
+            Err(error) => return Err(error),
         }
     }
 }

@@ -6,7 +6,6 @@
 //! stable. Nothing here knows what runs inside a node: even `local` starts nodes as
 //! processes and speaks to them over HTTP.
 
-mod abandoned;
 mod alarm;
 mod args;
 mod auth;
@@ -17,6 +16,7 @@ mod cluster;
 mod compact;
 mod export;
 mod failure;
+mod files;
 mod import;
 mod kv;
 mod lease;

@@ -3,7 +3,7 @@
 //! The file is `FILE.part` until it is whole and on disk. A lock keeps two runs from writing to the same
 //! one, and lets the next run take up what a killed one has left.
 
-use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
+use std::fs::{self, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use kvorum_backup::{Decoder, Fault, Header, Part};
 use kvorum_client::Error;
 
 use super::{Stored, UNUSABLE, when};
-use crate::abandoned::remove_abandoned;
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
 use crate::failure::Failure;
+use crate::files::{PRIVATE, Unfinished, folder_of, remove_abandoned, suffixed, sync_name};
 use crate::output::{Io, human_size};
 use crate::signals::StopSignals;
 
@@ -25,8 +25,6 @@ const PREFIX: &str = "kvorum-";
 pub(super) const EXTENSION: &str = "backup";
 pub(super) const PART: &str = "part";
 
-/// For its owner alone: it holds all data.
-const MODE: u32 = 0o600;
 /// How often a file may be given away while it is being opened.
 const ATTEMPTS: usize = 8;
 /// Bytes between two looks at how far it is.
@@ -84,30 +82,40 @@ async fn receive(args: &CreateArgs, io: &mut Io<'_>) -> Result<Stored, Failure> 
     let mut decoder = Decoder::default();
     // The file's name depends on the header.
     let mut head = Vec::new();
-    let mut under_way: Option<(Header, Unfinished)> = None;
-    let mut told = 0;
+    let mut under_way: Option<(Stored, Unfinished)> = None;
     while let Some(piece) = backup.next().await.map_err(|error| Failure::from(error).hint(AGAIN))? {
         let header = check(&mut decoder, &piece).map_err(|fault| spoiled(&endpoint, &fault))?;
-        if let Some((_, file)) = &mut under_way {
-            file.write(&piece)?;
-            if file.bytes / TOLD_EVERY > told {
-                told = file.bytes / TOLD_EVERY;
-                io.detail(&human_size(file.bytes));
+        if let Some((stored, part)) = &mut under_way {
+            let told = stored.bytes / TOLD_EVERY;
+            write(part, &piece)?;
+            stored.bytes += piece.len() as u64;
+            if stored.bytes / TOLD_EVERY > told {
+                io.detail(&human_size(stored.bytes));
             }
             continue;
         }
         head.extend_from_slice(&piece);
         if let Some(header) = header {
             let path = if is_folder { target.join(name_of(&header)) } else { target.clone() };
-            let mut file = Unfinished::create(path, *overwrite)?;
-            file.write(&std::mem::take(&mut head))?;
-            under_way = Some((header, file));
+            refuse_taken(&path, *overwrite)?;
+            let part = open_alone(&suffixed(&path, PART))?;
+            write(&part, &head)?;
+            under_way = Some((Stored { path, bytes: head.len() as u64, header }, part));
         }
     }
     decoder.finish().map_err(|fault| spoiled(&endpoint, &fault))?;
-    let (header, file) = under_way.ok_or_else(|| spoiled(&endpoint, &Fault::NotBackup))?;
-    let (path, bytes) = file.finish()?;
-    Ok(Stored { path, bytes, header })
+    let (stored, part) = under_way.ok_or_else(|| spoiled(&endpoint, &Fault::NotBackup))?;
+    let path = &stored.path;
+    part.file.sync_all().map_err(|error| Failure::cannot_write(&part.path, error))?;
+    // Another program may have made one meanwhile.
+    refuse_taken(path, *overwrite)?;
+    part.rename(path).map_err(|error| Failure::cannot_write(path, error))?;
+    sync_name(path).map_err(|error| Failure::cannot_write(folder_of(path), error))?;
+    Ok(stored)
+}
+
+fn write(part: &Unfinished, piece: &[u8]) -> Result<(), Failure> {
+    (&part.file).write_all(piece).map_err(|error| Failure::cannot_write(&part.path, error))
 }
 
 /// Reads what has come; answers the header if it was in it.
@@ -174,62 +182,13 @@ fn refuse_taken(path: &Path, overwrites: bool) -> Result<(), Failure> {
         .hint("replace it with --overwrite, or name another file or a folder"))
 }
 
-/// A file that goes unless it becomes a whole one.
-struct Unfinished {
-    path: PathBuf,
-    part: PathBuf,
-    /// Locked until this is dropped.
-    file: File,
-    bytes: u64,
-    overwrites: bool,
-    is_whole: bool,
-}
-
-impl Unfinished {
-    fn create(path: PathBuf, overwrites: bool) -> Result<Self, Failure> {
-        refuse_taken(&path, overwrites)?;
-        let mut part = path.clone().into_os_string();
-        part.push(".");
-        part.push(PART);
-        let part = PathBuf::from(part);
-        let file = open_alone(&part)?;
-        Ok(Self { path, part, file, bytes: 0, overwrites, is_whole: false })
-    }
-
-    fn write(&mut self, piece: &[u8]) -> Result<(), Failure> {
-        self.bytes += piece.len() as u64;
-        self.file.write_all(piece).map_err(|error| Failure::cannot_write(&self.part, error))
-    }
-
-    /// Gives it its name once it is on disk; answers that and its size.
-    fn finish(mut self) -> Result<(PathBuf, u64), Failure> {
-        self.file.sync_all().map_err(|error| Failure::cannot_write(&self.part, error))?;
-        // Another program may have made one meanwhile.
-        refuse_taken(&self.path, self.overwrites)?;
-        fs::rename(&self.part, &self.path).map_err(|error| Failure::cannot_write(&self.path, error))?;
-        self.is_whole = true;
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or(Path::new("."));
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| Failure::cannot_write(folder, error))?;
-        Ok((std::mem::take(&mut self.path), self.bytes))
-    }
-}
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if !self.is_whole {
-            let _ = fs::remove_file(&self.part);
-        }
-    }
-}
-
-/// Opens a file for this run alone, and empties what another one may have left in it.
-fn open_alone(path: &Path) -> Result<File, Failure> {
+/// Opens a file for this run alone, locked until it is dropped, and empties what another one may have left
+/// in it.
+fn open_alone(path: &Path) -> Result<Unfinished, Failure> {
     let failed = |error: io::Error| Failure::cannot_write(path, error);
     for _ in 0..ATTEMPTS {
         let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(false).mode(MODE);
+        options.write(true).create(true).truncate(false).mode(PRIVATE);
         let file = options.open(path).map_err(failed)?;
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => {
@@ -244,9 +203,9 @@ fn open_alone(path: &Path) -> Result<File, Failure> {
         let opened = file.metadata().map_err(failed)?;
         let named = fs::symlink_metadata(path);
         if named.is_ok_and(|named| (named.dev(), named.ino()) == (opened.dev(), opened.ino())) {
-            file.set_permissions(Permissions::from_mode(MODE)).map_err(failed)?;
+            file.set_permissions(Permissions::from_mode(PRIVATE)).map_err(failed)?;
             file.set_len(0).map_err(failed)?;
-            return Ok(file);
+            return Ok(Unfinished::new(path.to_owned(), file));
         }
     }
     Err(failed(io::Error::other("it is a link, or others write there")))

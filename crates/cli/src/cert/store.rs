@@ -3,15 +3,15 @@
 //! The authority is `ca.crt` and `ca.key`, its list of revoked certificates `ca.crl`, and every other
 //! name has a certificate and a key beside them. Files appear whole, keys for their owner alone.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use kvorum_certs::{Authority, Certified, Error, Facts, Role, Subject};
 
 use super::FAILED;
 use crate::failure::Failure;
+use crate::files::{PRIVATE, replace};
 
 /// The name of the authority's files.
 pub(super) const AUTHORITY: &str = "ca";
@@ -155,7 +155,7 @@ impl Store {
 
     fn keep(&self, name: &str, certified: &Certified) -> Result<(PathBuf, PathBuf), Failure> {
         let (certificate, key) = files(&self.folder, name);
-        write(&key, &certified.key, 0o600)?;
+        write(&key, &certified.key, PRIVATE)?;
         write(&certificate, &certified.certificate, 0o644)?;
         Ok((certificate, key))
     }
@@ -185,15 +185,7 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    // One that was left half written may have other rights.
-    let _ = fs::remove_file(&new);
-    let written = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new);
-    written
-        .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&new, path))
-        .map_err(|error| cannot("write", path, &error))
+    replace(path, text, mode).map_err(|error| cannot("write", path, &error))
 }
 
 pub(super) fn failure(message: impl Into<String>) -> Failure {

@@ -1,9 +1,8 @@
 //! The secret of a local cluster: made when it is first started, and kept where its nodes and the
 //! management commands find it, so that whoever starts a cluster to try it need not know of it.
 
-use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -12,6 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use super::plan::{NodePlan, Plan};
 use super::{DEFAULT_FOLDER, FAILED};
 use crate::failure::Failure;
+use crate::files::{PRIVATE, replace};
 
 /// The file in the cluster's folder, and in that of each node, where `serve` looks for it.
 const NAME: &str = "secret";
@@ -47,14 +47,7 @@ fn keep(path: &Path, secret: &str) -> Result<(), Failure> {
     if fs::read_to_string(path).is_ok_and(|kept| kept.trim_end() == secret) {
         return Ok(());
     }
-    let new = path.with_extension("new");
-    // One that was left half written may have other rights.
-    let _ = fs::remove_file(&new);
-    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
-    written
-        .and_then(|mut file| writeln!(file, "{secret}"))
-        .and_then(|()| fs::rename(&new, path))
-        .map_err(|error| cannot("write", path, &error))
+    replace(path, &format!("{secret}\n"), PRIVATE).map_err(|error| cannot("write", path, &error))
 }
 
 fn cannot(what: &str, path: &Path, error: &std::io::Error) -> Failure {

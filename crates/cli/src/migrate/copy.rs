@@ -6,7 +6,7 @@
 //! `FILE.part` is what the old cluster sends, and `FILE.new` what is made of it. Both go when the command
 //! ends; `FILE` appears when it is whole.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,9 @@ use tonic::Status;
 
 use super::side::{MIGRATION, Side};
 use crate::failure::Failure;
+use crate::files::{PRIVATE, Unfinished, suffixed};
 use crate::output::{Io, human_size};
 
-/// For its owner alone: it holds all data.
-const MODE: u32 = 0o600;
 /// Bytes between two looks at how far it is.
 const TOLD_EVERY: u64 = 4 << 20;
 /// Changes between two moments in which the command can be ended.
@@ -62,48 +61,30 @@ pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Sav
         return Err(Failure::failed("output", message).hint("remove it, or name another file"));
     }
     io.stage("copying the old cluster");
-    let sent = Temporary::create(path, "part")?;
+    let sent = create_beside(path, "part")?;
     receive(old, &sent, io).await?;
     io.stage("leaving out leases");
-    let made = Temporary::create(path, "new")?;
+    let made = create_beside(path, "new")?;
     let revision = without_leases(&sent, &made).await?;
     let bytes = made.file.metadata().map_err(|error| Failure::cannot_write(&made.path, error))?.len();
-    let named = made.file.sync_all().and_then(|()| fs::rename(&made.path, path));
+    let named = made.file.sync_all().and_then(|()| made.rename(path));
     named.map_err(|error| Failure::cannot_write(path, error))?;
     Ok(Saved { path: path.to_owned(), revision, bytes })
 }
 
-/// A file that goes with its owner, unless it has got another name.
-struct Temporary {
-    path: PathBuf,
-    file: File,
+fn create_beside(target: &Path, extension: &str) -> Result<Unfinished, Failure> {
+    let path = suffixed(target, extension);
+    let file = File::options().read(true).write(true).create(true).truncate(true).mode(PRIVATE).open(&path);
+    let file = file.map_err(|error| Failure::cannot_write(&path, error))?;
+    Ok(Unfinished::new(path, file))
 }
 
-impl Temporary {
-    fn create(target: &Path, extension: &str) -> Result<Self, Failure> {
-        let mut path = target.to_owned().into_os_string();
-        path.push(".");
-        path.push(extension);
-        let path = PathBuf::from(path);
-        let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(true).mode(MODE);
-        let file = options.open(&path).map_err(|error| Failure::cannot_write(&path, error))?;
-        Ok(Self { path, file })
-    }
-
-    /// Another handle for the same file.
-    fn handle(&self) -> Result<File, Failure> {
-        self.file.try_clone().map_err(|error| Failure::cannot_write(&self.path, error))
-    }
+/// Another handle for the same file.
+fn handle(unfinished: &Unfinished) -> Result<File, Failure> {
+    unfinished.file.try_clone().map_err(|error| Failure::cannot_write(&unfinished.path, error))
 }
 
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
-    }
-}
-
-async fn receive(old: &Side, sent: &Temporary, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn receive(old: &Side, sent: &Unfinished, io: &mut Io<'_>) -> Result<(), Failure> {
     let failed = |status: Status| old.failure(&status);
     let mut pieces = old.snapshot().await.map_err(failed)?;
     let (mut bytes, mut told) = (0, 0);
@@ -120,13 +101,13 @@ async fn receive(old: &Side, sent: &Temporary, io: &mut Io<'_>) -> Result<(), Fa
 }
 
 /// Writes a snapshot again, without leases; answers its revision.
-async fn without_leases(sent: &Temporary, made: &Temporary) -> Result<i64, Failure> {
+async fn without_leases(sent: &Unfinished, made: &Unfinished) -> Result<i64, Failure> {
     let unread = |error: ReadError| {
         let message = format!("the old cluster has sent no whole snapshot: {error}");
         Failure::failed(MIGRATION, message).hint("run the command again")
     };
     let unwritten = |error: WriteError| Failure::cannot_write(&made.path, error);
-    let reader = Reader::open(sent.handle()?).map_err(unread)?;
+    let reader = Reader::open(handle(sent)?).map_err(unread)?;
     if !reader.has_checksum() {
         let message = "the old cluster has sent a snapshot without its end";
         return Err(Failure::failed(MIGRATION, message).hint("run the command again"));
@@ -141,7 +122,7 @@ async fn without_leases(sent: &Temporary, made: &Temporary) -> Result<i64, Failu
         cluster_version: None,
         members: reader.members().collect::<Result<_, _>>().map_err(unread)?,
     };
-    let mut writer = Writer::new(made.handle()?, info).map_err(unwritten)?;
+    let mut writer = Writer::new(handle(made)?, info).map_err(unwritten)?;
     for (change, number) in reader.keys().zip(1_u64..) {
         let (revision, event) = change.map_err(unread)?;
         let event = match event {
@@ -197,11 +178,11 @@ mod tests {
     async fn a_copy_has_everything_but_leases() {
         let folder = tempfile::tempdir().unwrap();
         let target = folder.path().join("copy");
-        let [sent, made] = ["part", "new"].map(|end| Temporary::create(&target, end).unwrap());
-        write_snapshot(sent.handle().unwrap());
+        let [sent, made] = ["part", "new"].map(|end| create_beside(&target, end).unwrap());
+        write_snapshot(handle(&sent).unwrap());
         assert_eq!(without_leases(&sent, &made).await.unwrap(), 5);
 
-        let [before, after] = [&sent, &made].map(|file| Reader::open(file.handle().unwrap()).unwrap());
+        let [before, after] = [&sent, &made].map(|file| Reader::open(handle(file).unwrap()).unwrap());
         assert_eq!((before.leases().count(), after.leases().count()), (1, 0));
         assert_eq!(after.auth().unwrap(), before.auth().unwrap());
         assert_eq!(after.info().compact_revision, Some(2));
@@ -214,6 +195,6 @@ mod tests {
         assert_eq!(after.keys().map(Result::unwrap).collect::<Vec<_>>(), expected);
 
         drop((sent, made));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }
