@@ -3,7 +3,7 @@
 //! Commands write to an [`Io`] and never to the process's streams themselves, so
 //! that tests see what a user would see.
 
-use std::io::{self, BufWriter, IsTerminal as _, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Write};
 
 use bytes::Bytes;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -17,7 +17,7 @@ use crate::terminal::Terminal;
 
 /// A command's input and output.
 pub(crate) struct Io<'a> {
-    pub(crate) input: &'a mut (dyn Read + Send),
+    pub(crate) input: &'a mut (dyn BufRead + Send),
     pub(crate) out: &'a mut (dyn Write + Send),
     pub(crate) err: &'a mut (dyn Write + Send),
     pub(crate) in_is_terminal: bool,
@@ -32,20 +32,20 @@ pub(crate) struct Io<'a> {
 
 /// The streams of the process.
 pub(crate) struct Streams {
-    input: io::Stdin,
+    input: BufReader<io::Stdin>,
     out: BufWriter<io::Stdout>,
     err: io::Stderr,
 }
 
 impl Streams {
     pub(crate) fn of_process() -> Self {
-        Self { input: io::stdin(), out: BufWriter::new(io::stdout()), err: io::stderr() }
+        Self { input: BufReader::new(io::stdin()), out: BufWriter::new(io::stdout()), err: io::stderr() }
     }
 
     /// Lends them to a command.
     pub(crate) fn io(&mut self) -> Io<'_> {
         Io {
-            in_is_terminal: self.input.is_terminal(),
+            in_is_terminal: self.input.get_ref().is_terminal(),
             out_is_terminal: self.out.get_ref().is_terminal(),
             err_is_terminal: self.err.is_terminal(),
             input: &mut self.input,

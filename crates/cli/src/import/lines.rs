@@ -1,8 +1,7 @@
 //! JSON lines: one key each, however the file is cut into reads.
 
 use std::fs::File;
-use std::io::Read;
-use std::mem;
+use std::io::{BufRead, BufReader, Read as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,19 +14,14 @@ use crate::output::Io;
 
 /// Several times what the largest key and value take.
 const LONGEST_LINE: usize = 64 << 20;
-const READ_BYTES: usize = 64 << 10;
 
 /// Lines of a file, or of standard input.
 #[derive(Debug)]
 pub(super) struct LineSource {
-    file: Option<File>,
+    file: Option<BufReader<File>>,
     from_line: u64,
-    /// What was read and not yet given out begins at `start`.
-    buffer: Vec<u8>,
-    start: usize,
-    /// Up to where it is known that no line ends.
-    searched: usize,
-    ended: bool,
+    /// True after a line without an end: a terminal would be read on behind Ctrl-D.
+    has_ended: bool,
     /// The number of the last line that was given out.
     line: u64,
 }
@@ -35,55 +29,21 @@ pub(super) struct LineSource {
 impl LineSource {
     /// Passes over the lines before `from_line`.
     pub(super) fn new(file: Option<File>, from_line: u64) -> Self {
-        let buffer = Vec::new();
-        Self { file, from_line, buffer, start: 0, searched: 0, ended: false, line: 0 }
+        Self { file: file.map(BufReader::new), from_line, has_ended: false, line: 0 }
     }
 
     /// The next line, without its end.
     fn next_line(&mut self, io: &mut Io<'_>) -> Result<Option<Vec<u8>>, Failure> {
-        loop {
-            let unsearched = self.buffer.get(self.searched..).unwrap_or_default();
-            if let Some(offset) = unsearched.iter().position(|byte| *byte == b'\n') {
-                let end = self.searched + offset;
-                let line = self.buffer.get(self.start..end).unwrap_or_default().to_vec();
-                self.start = end + 1;
-                self.searched = self.start;
-                return Ok(Some(line));
-            }
-            self.searched = self.buffer.len();
-            if self.ended {
-                let rest = self.buffer.split_off(self.start);
-                self.buffer.clear();
-                (self.start, self.searched) = (0, 0);
-                return Ok((!rest.is_empty()).then_some(rest));
-            }
-            if self.buffer.len() - self.start > LONGEST_LINE {
-                return Err(self.refuse(&format!("is longer than {LONGEST_LINE} bytes")));
-            }
-            self.read(io)?;
+        let input: &mut dyn BufRead = if let Some(file) = &mut self.file { file } else { &mut *io.input };
+        let mut line = Vec::new();
+        let read = input.take(LONGEST_LINE as u64 + 1).read_until(b'\n', &mut line);
+        let read =
+            read.map_err(|error| Failure::failed("input", format!("cannot read the input: {error}")))?;
+        self.has_ended = line.pop_if(|last| *last == b'\n').is_none();
+        if line.len() > LONGEST_LINE {
+            return Err(self.refuse(&format!("is longer than {LONGEST_LINE} bytes")));
         }
-    }
-
-    fn read(&mut self, io: &mut Io<'_>) -> Result<(), Failure> {
-        self.buffer.drain(..mem::take(&mut self.start));
-        let filled = self.buffer.len();
-        self.searched = filled;
-        self.buffer.resize(filled + READ_BYTES, 0);
-        let free = self.buffer.get_mut(filled..).unwrap_or_default();
-        let read = match &mut self.file {
-            Some(file) => file.read(free),
-            None => io.input.read(free),
-        };
-        let count = *read.as_ref().unwrap_or(&0);
-        self.buffer.truncate(filled + count);
-        match read {
-            Ok(count) => self.ended = count == 0,
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(error) => {
-                return Err(Failure::failed("input", format!("cannot read the input: {error}")));
-            }
-        }
-        Ok(())
+        Ok((read > 0).then_some(line))
     }
 
     fn decode(&self, line: &[u8]) -> Result<Record, Failure> {
@@ -123,13 +83,14 @@ impl Source for LineSource {
     const UNIT: &'static str = "line";
 
     fn next(&mut self, io: &mut Io<'_>) -> Result<Option<Record>, Failure> {
-        loop {
+        while !self.has_ended {
             self.line += 1;
             let Some(line) = self.next_line(io)? else { return Ok(None) };
             if self.line >= self.from_line && !line.trim_ascii().is_empty() {
                 return self.decode(&line).map(Some);
             }
         }
+        Ok(None)
     }
 }
 
