@@ -4,7 +4,9 @@
 //! and times are told apart by their form alone, whatever their size: after a restore, revisions may be
 //! larger than the seconds that have passed since 1970.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
+
+use time::{Date, Month, OffsetDateTime};
 
 /// The days after which the calendar repeats itself, and the years that they are.
 const CYCLE: (u64, u64) = (146_097, 400);
@@ -95,34 +97,13 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Year, month, day, hour, minute and second.
 pub(crate) fn fields(ms: u64) -> [u64; 6] {
-    let seconds = ms / 1_000;
-    let (mut days, time) = (seconds / 86_400, seconds % 86_400);
+    // The library's calendar ends with the year 9999, and a forged header may say anything.
     let (cycle_days, cycle_years) = CYCLE;
-    let mut year = 1970 + days / cycle_days * cycle_years;
-    days %= cycle_days;
-    while days >= days_of(year) {
-        days -= days_of(year);
-        year += 1;
-    }
-    let mut month = 1;
-    for length in months_of(year) {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    [year, month, days + 1, time / 3_600, time / 60 % 60, time % 60]
-}
-
-fn days_of(year: u64) -> u64 {
-    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    if is_leap { 366 } else { 365 }
-}
-
-/// The days of each month.
-fn months_of(year: u64) -> [u64; 12] {
-    [31, days_of(year) - 337, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
+    let (cycles, rest_ms) = (ms / (cycle_days * DAY_MS), ms % (cycle_days * DAY_MS));
+    let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(rest_ms);
+    let rest = [time.month().into(), time.day(), time.hour(), time.minute(), time.second()];
+    let [month, day, hour, minute, second] = rest.map(u64::from);
+    [time.year() as u64 + cycles * cycle_years, month, day, hour, minute, second]
 }
 
 /// Splits `text` behind the characters at its front that are so.
@@ -157,15 +138,8 @@ fn span_ms(text: &str) -> Option<u64> {
 fn date_ms(text: &str) -> Option<u64> {
     let (date, behind) = split_while(text, |c| c.is_ascii_digit() || c == '-');
     let [year, month, day] = numbers(date, '-', [4, 2, 2])?;
-    let months = months_of(year);
-    let length = months.get(usize::try_from(month.checked_sub(1)?).ok()?)?;
-    if year < 1970 || !(1..=*length).contains(&day) {
-        return None;
-    }
-    let leap_days = |year: u64| year / 4 - year / 100 + year / 400;
-    let days_before = 365 * (year - 1970) + leap_days(year - 1) - leap_days(1969);
-    let months_before: u64 = months.iter().zip(1..month).map(|(length, _)| length).sum();
-    let midnight = (days_before + months_before + day - 1) * DAY_MS;
+    let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
+    let midnight = u64::try_from(date.midnight().assume_utc().unix_timestamp()).ok()? * 1_000;
     if behind.is_empty() {
         return Some(midnight);
     }

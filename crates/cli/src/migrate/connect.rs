@@ -1,9 +1,7 @@
 //! Connections to both sides of a migration, by TLS or without.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -13,8 +11,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tower::service_fn;
 
 use crate::failure::Failure;
 
@@ -60,7 +58,15 @@ pub(super) fn channel(address: &str, tls: Option<&Tls>) -> Result<Channel, Failu
         .keep_alive_timeout(PROBE_LIMIT)
         .initial_stream_window_size(AHEAD_BYTES)
         .initial_connection_window_size(AHEAD_BYTES);
-    Ok(endpoint.connect_with_connector_lazy(Connector { tls }))
+    let connector = service_fn(move |node: Uri| {
+        let tls = tls.clone();
+        async move {
+            let address = node.authority().map(ToString::to_string).unwrap_or_default();
+            let connected = timeout(CONNECT, connect(&address, tls.as_ref())).await;
+            connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
+        }
+    });
+    Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
 /// Both directions of a connection, whatever carries them.
@@ -68,44 +74,17 @@ trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
-/// Makes the connections of a channel.
-#[derive(Clone)]
-struct Connector {
-    tls: Option<Tls>,
-}
-
-impl Connector {
-    async fn connect(&self, address: &str) -> io::Result<Box<dyn Duplex>> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
-        // The files are read for each connection, so that renewed ones are taken up.
-        let config = tls.config(&["h2"]).map_err(io::Error::other)?;
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let connecting = TlsConnector::from(Arc::new(config)).connect(name, stream);
-        Ok(Box::new(Box::pin(connecting).await?))
-    }
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Duplex>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, node: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let address = node.authority().map(ToString::to_string).unwrap_or_default();
-            let connected = timeout(CONNECT, connector.connect(&address)).await;
-            connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(TokioIo::new)
-        })
-    }
+async fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Box<dyn Duplex>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let Some(tls) = tls else { return Ok(Box::new(stream)) };
+    // The files are read for each connection, so that renewed ones are taken up.
+    let config = tls.config(&["h2"]).map_err(io::Error::other)?;
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let name = ServerName::try_from(host).map_err(io::Error::other)?;
+    let connecting = TlsConnector::from(Arc::new(config)).connect(name, stream);
+    Ok(Box::new(Box::pin(connecting).await?))
 }
 
 #[cfg(test)]
