@@ -224,18 +224,18 @@ pub(crate) fn bytes(argument: OsString) -> Bytes {
     argument.into_encoded_bytes().into()
 }
 
+/// Reads a whole number and one of `units`, and multiplies them; `None` if there is no such number.
+pub(crate) fn quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<Option<u64>, String> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let known = units.iter().find(|(name, _)| *name == unit);
+    let (_, factor) = known.ok_or_else(|| format!("write a whole number and {example}"))?;
+    Ok(number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)))
+}
+
 /// Reads `500ms`, `10s`, `2m`, `1h`, or a number of seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let milliseconds: u64 = match unit {
-        "ms" => 1,
-        "s" | "" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err("write a whole number and ms, s, m or h, such as 10s".to_owned()),
-    };
-    let duration = number.parse::<u64>().ok().and_then(|number| number.checked_mul(milliseconds));
+    let milliseconds = [("ms", 1), ("s", 1_000), ("", 1_000), ("m", 60_000), ("h", 3_600_000)];
+    let duration = quantity(text, &milliseconds, "ms, s, m or h, such as 10s")?;
     match duration {
         // Longer than any command runs, and far from where adding to a clock overflows.
         Some(duration) if (1..=86_400_000).contains(&duration) => Ok(Duration::from_millis(duration)),
@@ -245,16 +245,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Reads a lease's time to live as whole seconds.
 pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let seconds = match unit {
-        "s" | "" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return Err("write a whole number and s, m, h or d, such as 30s".to_owned()),
-    };
-    let ttl = number.parse::<i64>().ok().and_then(|number| number.checked_mul(seconds));
+    let seconds = [("s", 1), ("", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
+    let ttl = quantity(text, &seconds, "s, m, h or d, such as 30s")?.and_then(|ttl| i64::try_from(ttl).ok());
     ttl.filter(|ttl| *ttl > 0).ok_or_else(|| "write a time of at least 1s, such as 30s".to_owned())
 }
 

@@ -190,7 +190,7 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return Err(Failure::usage("no certificate is asked for").hint(hint));
     }
     let mut store = Store::open(&out)?;
-    let is_first = store.is_new();
+    let is_first = store.is_new;
     if is_first && clients.is_empty() {
         clients.extend(parse_client(FIRST_CLIENT).ok());
     }
@@ -205,7 +205,7 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let mut rows = Vec::new();
     if is_first {
-        let days = store.days().to_string();
+        let days = store.days.to_string();
         rows.push(row(&store.authority_file(), "the authority", "every node and client", &days));
         rows.push(row(&store.key_file(), "its key, which signs", "nobody", &days));
         rows.push(row(&store.list_file(), "the certificates that it revokes, none yet", "every node", &days));
@@ -281,7 +281,7 @@ fn made_json(store: &Store, signed: &[Signed]) -> Value {
         "certificate": store.authority_file(),
         "key": store.key_file(),
         "list": store.list_file(),
-        "days": store.days(),
+        "days": store.days,
     });
     json!({ "authority": authority, "certificates": certificates })
 }
@@ -351,7 +351,7 @@ fn purpose(facts: &Facts) -> &'static str {
 fn revoke(files: &[PathBuf], out: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
     let certificates = files.iter().map(|path| read(path)).collect::<Result<Vec<_>, _>>()?;
     let store = Store::open(out)?;
-    if store.is_new() {
+    if store.is_new {
         let message = format!("there is no authority in {}", out.display());
         return Err(failure(message).hint("name the folder where it is with --out"));
     }

@@ -204,16 +204,11 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return io.json(&members);
     }
     let rows = members.members.into_iter().map(|member| {
-        let role = match member.role {
-            MemberRole::Voter => "voter",
-            MemberRole::Learner => "learner",
-            MemberRole::Unknown => "unknown",
-        };
         let yes = |on: bool| if on { "yes" } else { "no" }.to_owned();
         vec![
             member.id.to_string(),
             member.addr,
-            role.to_owned(),
+            member.role.name().to_owned(),
             yes(member.leader),
             yes(member.reachable),
             or_dash(member.lag),

@@ -19,7 +19,7 @@ use kvorum_client::Client;
 
 use crate::args::{SecretArgs, help};
 use crate::failure::Failure;
-use crate::output::Io;
+use crate::output::{Io, counted};
 use crate::signals::StopSignals;
 use fleet::Fleet;
 use plan::Plan;
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         builder = builder.tls(certificates.tls());
     }
     let client = builder.build()?;
-    io.stage(&format!("starting {} in {}", counted(plan.nodes().len()), plan.folder().display()));
+    io.stage(&format!("starting {} in {}", nodes(plan.nodes.len()), plan.folder.display()));
     let backup = args.backup_to.into_iter().flat_map(|target| ["--backup-to".into(), target]);
     let serve_args: Vec<OsString> = backup.chain(args.serve_arg).collect();
     let mut fleet = Fleet::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
@@ -112,7 +112,7 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
         Err(failure) => Err(failure),
     };
     if fleet.alive() > 0 {
-        io.stage(&format!("stopping {}", counted(fleet.alive())));
+        io.stage(&format!("stopping {}", nodes(fleet.alive())));
         fleet.stop(&mut stop).await;
         io.clear_progress();
     }
@@ -130,10 +130,10 @@ async fn supervise(fleet: &mut Fleet, stop: &mut StopSignals, io: &mut Io<'_>) -
         let rest = match fleet.alive() {
             0 => "no node is left".to_owned(),
             1 => "1 node goes on".to_owned(),
-            left => format!("{} go on", counted(left)),
+            left => format!("{} go on", nodes(left)),
         };
-        let log = node.log().display();
-        io.note(&format!("node {} has ended ({status}), {rest}; its log is {log}", node.id()));
+        let log = node.log.display();
+        io.note(&format!("node {} has ended ({status}), {rest}; its log is {log}", node.id));
     }
     Err(Failure::failed("local", "all nodes have ended"))
 }
@@ -148,19 +148,19 @@ fn greet(
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let scheme = if certificates.is_some() { "https" } else { "http" };
-    io.line(&format!("A cluster of {} is ready:\n", counted(plan.nodes().len())))?;
-    for node in plan.nodes() {
-        let pid = fleet.pid(node.id()).map_or_else(String::new, |pid| format!("  pid {pid}"));
-        let log = node.log().display();
-        let etcd = node.grpc_addr().map_or_else(String::new, |addr| format!("  etcd API {addr}"));
-        io.line(&format!("  node {}  {scheme}://{}{etcd}{pid}  log {log}", node.id(), node.addr()))?;
+    io.line(&format!("A cluster of {} is ready:\n", nodes(plan.nodes.len())))?;
+    for node in &plan.nodes {
+        let pid = fleet.pid(node.id).map_or_else(String::new, |pid| format!("  pid {pid}"));
+        let log = node.log.display();
+        let etcd = node.grpc_addr.as_ref().map_or_else(String::new, |addr| format!("  etcd API {addr}"));
+        io.line(&format!("  node {}  {scheme}://{}{etcd}{pid}  log {log}", node.id, node.addr))?;
     }
     let program = std::env::args().next().unwrap_or_else(|| "kvorum".to_owned());
-    let (Some(first), Some(last)) = (plan.nodes().first(), plan.nodes().last()) else { return Ok(()) };
+    let (Some(first), Some(last)) = (plan.nodes.first(), plan.nodes.last()) else { return Ok(()) };
     let endpoints = plan.addrs().collect::<Vec<_>>().join(",");
     // Commands look into the usual folder by themselves.
-    let secret = if has_own_secret && plan.folder() != Path::new(DEFAULT_FOLDER) {
-        let path = std::path::absolute(secret::file(plan.folder()))?;
+    let secret = if has_own_secret && plan.folder != Path::new(DEFAULT_FOLDER) {
+        let path = std::path::absolute(secret::file(&plan.folder))?;
         format!("\n  export KVORUM_CLUSTER_SECRET_FILE={}", path.display())
     } else {
         String::new()
@@ -168,7 +168,7 @@ fn greet(
     let exports =
         certificates.map_or_else(String::new, |certificates| format!("\n{}", certificates.exports()));
     let options = certificates.map_or("", |_| tls::OPTIONS);
-    let etcdctl = first.grpc_addr().map_or_else(String::new, |addr| {
+    let etcdctl = first.grpc_addr.as_ref().map_or_else(String::new, |addr| {
         format!("\n  ETCDCTL_API=3 etcdctl --endpoints {scheme}://{addr}{options} get greeting")
     });
     io.line(&format!(
@@ -184,14 +184,14 @@ Try, in another terminal:
 
 API documentation: {scheme}://{}/docs/
 Ctrl-C stops the cluster; its data stays in {}.",
-        first.addr(),
-        last.addr(),
-        first.addr(),
-        plan.folder().display()
+        first.addr,
+        last.addr,
+        first.addr,
+        plan.folder.display()
     ))?;
     Ok(io.out.flush()?)
 }
 
-fn counted(nodes: usize) -> String {
-    format!("{nodes} {}", if nodes == 1 { "node" } else { "nodes" })
+fn nodes(count: usize) -> String {
+    counted(count as u64, "node")
 }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use kvorum_client::Quota;
 use serde_json::json;
 
-use crate::args::{ClientArgs, bytes, help};
+use crate::args::{ClientArgs, bytes, help, quantity};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, human_size};
 
@@ -69,17 +69,8 @@ impl QuotaAction {
 
 /// Reads `1GiB`, `500MiB`, or a number of bytes.
 fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        _ => return Err("write a whole number and KiB, MiB, GiB or TiB, such as 1GiB".to_owned()),
-    };
-    let size = number.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
+    let units = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
+    let size = quantity(text, &units, "KiB, MiB, GiB or TiB, such as 1GiB")?;
     size.ok_or_else(|| "write a size such as 500MiB".to_owned())
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use futures_util::future::join_all;
-use kvorum_client::{Alarm, Client, Error, Member, MemberRole, Members, NodeRole, NodeStatus};
+use kvorum_client::{Alarm, Client, Error, Member, Members, NodeRole, NodeStatus};
 use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
@@ -166,11 +166,6 @@ fn from_members(members: Members) -> Overview {
 }
 
 fn from_member(member: Member) -> Node {
-    let by_membership = match member.role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Unknown => "unknown",
-    };
     let seen = member.status.map(from_status).unwrap_or_default();
     let error = match member.error {
         None if !member.reachable => Some("it does not answer".to_owned()),
@@ -182,7 +177,7 @@ fn from_member(member: Member) -> Node {
     };
     Node {
         id: Some(member.id),
-        role: if seen.role.is_empty() { by_membership.to_owned() } else { seen.role },
+        role: if seen.role.is_empty() { member.role.name().to_owned() } else { seen.role },
         addr: member.addr,
         leader: member.leader,
         reachable: member.reachable,
@@ -197,12 +192,7 @@ async fn from_endpoints(client: &Client) -> Overview {
     let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
     let (alarms, nodes) = (BTreeSet::new(), Vec::new());
     let mut overview = Overview { cluster_id: None, leader_id: None, alarms, nodes };
-    let answers = endpoints.iter().map(|endpoint| async {
-        match client.only(endpoint) {
-            Ok(client) => client.status().await,
-            Err(error) => Err(error),
-        }
-    });
+    let answers = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
     for (addr, answer) in endpoints.iter().zip(join_all(answers).await) {
         let node = match answer {
             Ok(status) => {

@@ -35,13 +35,13 @@ impl Keep {
 }
 
 /// The backups in a folder.
-struct Found {
+struct Listing {
     readable: Vec<Stored>,
     /// Files whose headers can't be read, and why.
     others: Vec<(PathBuf, ReadError)>,
 }
 
-impl Found {
+impl Listing {
     /// Looks at the one file that is named, or at all in a folder.
     fn at(path: &Path) -> Result<Self, Failure> {
         if !path.is_file() {
@@ -77,7 +77,7 @@ impl Found {
 }
 
 pub(super) fn list(path: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
-    let Found { mut readable, others } = Found::at(path)?;
+    let Listing { mut readable, others } = Listing::at(path)?;
     readable.sort_by(|one, other| {
         let order = |backup: &Stored| (backup.header.created_ms, backup.header.revision);
         order(one).cmp(&order(other)).then_with(|| one.path.cmp(&other.path))
@@ -100,7 +100,7 @@ pub(super) fn list(path: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
 }
 
 pub(super) fn prune(folder: &Path, keep: Keep, is_rehearsal: bool, io: &mut Io<'_>) -> Result<(), Failure> {
-    let Found { readable, others } = Found::in_folder(folder)?;
+    let Listing { readable, others } = Listing::in_folder(folder)?;
     let mut warnings: Vec<_> = others.iter().map(|(_, error)| error.to_string()).collect();
     let mut clusters: BTreeMap<String, Vec<Stored>> = BTreeMap::new();
     for backup in readable {

@@ -43,8 +43,9 @@ pub(crate) struct Store {
     folder: PathBuf,
     authority: Authority,
     /// True until it is written.
-    is_new: bool,
-    days: i64,
+    pub(super) is_new: bool,
+    /// The whole days for which the authority is valid.
+    pub(super) days: i64,
 }
 
 impl Store {
@@ -74,15 +75,6 @@ impl Store {
             return Err(failure(message).hint("make a new one in another folder, and give it to everybody"));
         }
         Ok(Self { folder: folder.to_owned(), authority, is_new, days })
-    }
-
-    pub(crate) fn is_new(&self) -> bool {
-        self.is_new
-    }
-
-    /// The whole days for which the authority is valid.
-    pub(crate) fn days(&self) -> i64 {
-        self.days
     }
 
     /// The certificate by which everybody knows what the authority has signed.

@@ -80,11 +80,11 @@ impl Fleet {
             .map_err(|error| cannot(format!("cannot find this program's own file: {error}")))?;
         let mut fleet = Self { running: Vec::new(), ended: Vec::new() };
         let mut tls = certificates.into_iter().flat_map(Certificates::serve_args);
-        for node in plan.nodes() {
-            let log = OpenOptions::new().create(true).append(true).open(node.log());
+        for node in &plan.nodes {
+            let log = OpenOptions::new().create(true).append(true).open(&node.log);
             let streams = log.and_then(|log| Ok((log.metadata()?.len(), log.try_clone()?, log)));
             let (log_start, out, err) = streams
-                .map_err(|error| cannot(format!("cannot open the log {}: {error}", node.log().display())))?;
+                .map_err(|error| cannot(format!("cannot open the log {}: {error}", node.log.display())))?;
             let mut command = Command::new(&program);
             for name in OWN_SETTINGS {
                 command.env_remove(name);
@@ -92,10 +92,10 @@ impl Fleet {
             // Not as an argument: every user of the machine can read those.
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
             let child = command
-                .args(["serve", "--id", &node.id().to_string(), "--http-addr", node.addr()])
+                .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
                 .arg("--data-dir")
-                .arg(node.data_dir())
-                .args(node.grpc_addr().into_iter().flat_map(|addr| ["--grpc-addr", addr]))
+                .arg(&node.data_dir)
+                .args(node.grpc_addr.iter().flat_map(|addr| ["--grpc-addr", addr]))
                 .args(tls.next().into_iter().flatten())
                 .args(serve_args)
                 .stdin(Stdio::null())
@@ -117,7 +117,7 @@ impl Fleet {
 
     /// A running node's process id.
     pub(super) fn pid(&self, id: u64) -> Option<u32> {
-        self.running.iter().find(|node| node.plan.id() == id)?.child.id()
+        self.running.iter().find(|node| node.plan.id == id)?.child.id()
     }
 
     /// The next node that ends; pends for good if none runs.
@@ -132,18 +132,18 @@ impl Fleet {
         let (status, index, others) = select_all(waits).await;
         drop(others);
         let node = self.running.swap_remove(index);
-        self.ended.push((node.plan.id(), node.log_start));
+        self.ended.push((node.plan.id, node.log_start));
         (node.plan, describe(status))
     }
 
     /// The failure of a node that ended before the cluster was ready.
     pub(super) fn exited_early(&self, node: &NodePlan, status: &str) -> Failure {
-        let start = self.ended.iter().find(|(id, _)| *id == node.id()).map_or(0, |(_, start)| *start);
-        let tail = tail(node.log(), start).unwrap_or_else(|error| format!("(it cannot be read: {error})"));
+        let start = self.ended.iter().find(|(id, _)| *id == node.id).map_or(0, |(_, start)| *start);
+        let tail = tail(&node.log, start).unwrap_or_else(|error| format!("(it cannot be read: {error})"));
         let message = format!(
             "node {} ended early ({status}); the end of its log {}:\n{tail}",
-            node.id(),
-            node.log().display()
+            node.id,
+            node.log.display()
         );
         Failure::failed("local", message)
     }

@@ -28,25 +28,25 @@ pub(super) async fn form(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Resul
     let mut waiting_for = String::new();
     let steps = async {
         io.stage("waiting for the nodes to answer");
-        for node in plan.nodes() {
-            waiting_for = format!("node {} to answer", node.id());
-            until(&client.only(node.addr())?, Probe::Health, &mut waiting_for).await;
+        for node in &plan.nodes {
+            waiting_for = format!("node {} to answer", node.id);
+            until(&client.only(&node.addr)?, Probe::Health, &mut waiting_for).await;
         }
         let client = initialised(plan, client, io).await?;
         "the cluster to choose a leader".clone_into(&mut waiting_for);
         io.stage("waiting for the cluster to choose a leader");
         reconcile(plan, &client, &mut waiting_for, io).await?;
         io.stage("waiting for the nodes to be ready");
-        for node in plan.nodes() {
-            waiting_for = format!("node {} to be ready", node.id());
-            until(&client.only(node.addr())?, Probe::Ready, &mut waiting_for).await;
+        for node in &plan.nodes {
+            waiting_for = format!("node {} to be ready", node.id);
+            until(&client.only(&node.addr)?, Probe::Ready, &mut waiting_for).await;
         }
         Ok(())
     };
     let outcome = tokio::time::timeout(FORM_TIMEOUT, steps).await;
     outcome.unwrap_or_else(|_| {
         let message = format!("the cluster did not form within {FORM_TIMEOUT:?}; waiting for {waiting_for}");
-        let folder = plan.folder().display();
+        let folder = plan.folder.display();
         Err(Failure::new(Exit::Unavailable, "timeout", message)
             .hint(format!("the nodes' logs are in {folder}")))
     })
@@ -78,18 +78,16 @@ async fn until(client: &Client, probe: Probe, waiting_for: &mut String) {
 /// A client for the nodes that belong to a cluster. Forms one of the first node
 /// alone if none does.
 async fn initialised(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<Client, Failure> {
-    let asked = plan.nodes().iter().map(|node| async {
-        let status = client.only(node.addr())?.with_timeout(CALL_TIMEOUT).status().await?;
-        if status.node_id != node.id() {
+    let asked = plan.nodes.iter().map(|node| async {
+        let status = client.only(&node.addr)?.with_timeout(CALL_TIMEOUT).status().await?;
+        if status.node_id != node.id {
             let who = format!(
                 "node {} answers at {}, where node {} was to listen",
-                status.node_id,
-                node.addr(),
-                node.id()
+                status.node_id, node.addr, node.id
             );
             return Err(Failure::failed("local", who));
         }
-        Ok((node.addr(), status.role != NodeRole::Uninitialized))
+        Ok((node.addr.as_str(), status.role != NodeRole::Uninitialized))
     });
     let mut members = Vec::new();
     for answer in join_all(asked).await {
@@ -98,7 +96,7 @@ async fn initialised(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<Cl
     }
     if members.is_empty() {
         io.stage("forming a new cluster");
-        let first = plan.nodes().first().map(super::plan::NodePlan::addr).unwrap_or_default();
+        let first = plan.addrs().next().unwrap_or_default();
         match client.only(first)?.with_timeout(CALL_TIMEOUT).init(&[]).await {
             // An unknown outcome shows in what the cluster says next.
             Ok(()) | Err(Error::OutcomeUnknown { .. }) => {}
@@ -181,8 +179,8 @@ fn next_step(plan: &Plan, members: &Members) -> Step {
         return Step::Wait;
     }
     let known: BTreeSet<_> = members.members.iter().map(|member| member.id).collect();
-    if let Some(missing) = plan.nodes().iter().find(|node| !known.contains(&node.id())) {
-        return Step::Add(missing.id(), missing.addr().to_owned());
+    if let Some(missing) = plan.nodes.iter().find(|node| !known.contains(&node.id)) {
+        return Step::Add(missing.id, missing.addr.clone());
     }
     let voters: BTreeSet<_> = members
         .members
@@ -190,7 +188,7 @@ fn next_step(plan: &Plan, members: &Members) -> Step {
         .filter(|member| member.role == MemberRole::Voter)
         .map(|member| member.id)
         .collect();
-    let wanted: BTreeSet<_> = plan.nodes().iter().map(super::plan::NodePlan::id).collect();
+    let wanted: BTreeSet<_> = plan.nodes.iter().map(|node| node.id).collect();
     if wanted.is_subset(&voters) {
         return Step::Nothing;
     }
@@ -200,15 +198,15 @@ fn next_step(plan: &Plan, members: &Members) -> Step {
 /// Refuses to go on where waiting would be in vain: the cluster in the folder has
 /// other ports, or more voters than are started.
 fn check_addresses(plan: &Plan, members: &Members) -> Result<(), Failure> {
-    for node in plan.nodes() {
-        let Some(member) = members.members.iter().find(|member| member.id == node.id()) else { continue };
-        if member.addr != node.addr() {
+    for node in &plan.nodes {
+        let Some(member) = members.members.iter().find(|member| member.id == node.id) else { continue };
+        if member.addr != node.addr {
             let message = format!(
                 "node {} of the cluster in {} is known to the others at {}, not at {}",
-                node.id(),
-                plan.folder().display(),
+                node.id,
+                plan.folder.display(),
                 member.addr,
-                node.addr()
+                node.addr
             );
             let hint = "use the --base-port with which the cluster was formed, or another --data-dir";
             return Err(Failure::failed("local", message).hint(hint));
@@ -216,11 +214,11 @@ fn check_addresses(plan: &Plan, members: &Members) -> Result<(), Failure> {
     }
     let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter);
     let total = voters.clone().count();
-    let started = voters.filter(|member| plan.nodes().iter().any(|node| node.id() == member.id)).count();
+    let started = voters.filter(|member| plan.nodes.iter().any(|node| node.id == member.id)).count();
     if total > 0 && started * 2 <= total {
         let message = format!(
             "the cluster in {} has {total} voters, and only {started} of them are started",
-            plan.folder().display()
+            plan.folder.display()
         );
         let most = members.members.iter().map(|member| member.id).max().unwrap_or_default();
         return Err(Failure::failed("local", message).hint(format!("start more, with --nodes {most}")));

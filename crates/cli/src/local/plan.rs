@@ -8,43 +8,21 @@ use crate::failure::Failure;
 /// One node of a local cluster.
 #[derive(Debug, Clone)]
 pub(super) struct NodePlan {
-    id: u64,
-    addr: String,
-    grpc_addr: Option<String>,
-    data_dir: PathBuf,
-    log: PathBuf,
-}
-
-impl NodePlan {
-    pub(super) fn id(&self) -> u64 {
-        self.id
-    }
-
+    pub(super) id: u64,
     /// `host:port` of its HTTP API, which its peers use too.
-    pub(super) fn addr(&self) -> &str {
-        &self.addr
-    }
-
+    pub(super) addr: String,
     /// `host:port` of etcd's API, if it is served.
-    pub(super) fn grpc_addr(&self) -> Option<&str> {
-        self.grpc_addr.as_deref()
-    }
-
-    pub(super) fn data_dir(&self) -> &Path {
-        &self.data_dir
-    }
-
+    pub(super) grpc_addr: Option<String>,
+    pub(super) data_dir: PathBuf,
     /// The file to which it logs.
-    pub(super) fn log(&self) -> &Path {
-        &self.log
-    }
+    pub(super) log: PathBuf,
 }
 
 /// A local cluster.
 #[derive(Debug)]
 pub(super) struct Plan {
-    folder: PathBuf,
-    nodes: Vec<NodePlan>,
+    pub(super) folder: PathBuf,
+    pub(super) nodes: Vec<NodePlan>,
 }
 
 impl Plan {
@@ -84,16 +62,8 @@ impl Plan {
         Self { folder: folder.to_owned(), nodes: (1..).zip(addrs).map(node).collect() }
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
-    }
-
-    pub(super) fn nodes(&self) -> &[NodePlan] {
-        &self.nodes
-    }
-
     pub(super) fn addrs(&self) -> impl Iterator<Item = &str> {
-        self.nodes.iter().map(NodePlan::addr)
+        self.nodes.iter().map(|node| node.addr.as_str())
     }
 
     /// Finds out by binding whether each port is free, before anything is started.
@@ -106,7 +76,7 @@ impl Plan {
                      etcd API)",
                 )
             };
-            for addr in [Some(node.addr()), node.grpc_addr()].into_iter().flatten() {
+            for addr in std::iter::once(&node.addr).chain(&node.grpc_addr) {
                 TcpListener::bind(addr).map_err(|error| cannot(addr, error))?;
             }
         }
@@ -114,11 +84,10 @@ impl Plan {
     }
 
     pub(super) fn create_folders(&self) -> Result<(), Failure> {
-        let mut folders = self.nodes.iter().map(NodePlan::data_dir);
-        folders.try_for_each(|folder| {
-            std::fs::create_dir_all(folder).map_err(|error| {
-                Failure::failed("local", format!("cannot create {}: {error}", folder.display()))
-            })
+        self.nodes.iter().try_for_each(|NodePlan { data_dir, .. }| {
+            let cannot =
+                |error| Failure::failed("local", format!("cannot create {}: {error}", data_dir.display()));
+            std::fs::create_dir_all(data_dir).map_err(cannot)
         })
     }
 }
@@ -143,16 +112,16 @@ mod tests {
         let plan = Plan::new(3, Path::new("d"), 21001, 2379).unwrap();
         let addrs: Vec<_> = plan.addrs().collect();
         assert_eq!(addrs, ["127.0.0.1:21001", "127.0.0.1:21002", "127.0.0.1:21003"]);
-        let grpc: Vec<_> = plan.nodes().iter().map(|node| node.grpc_addr().unwrap()).collect();
+        let grpc: Vec<_> = plan.nodes.iter().map(|node| node.grpc_addr.as_deref().unwrap()).collect();
         assert_eq!(grpc, ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"]);
-        let last = plan.nodes().last().unwrap();
-        assert_eq!((last.id(), last.data_dir()), (3, Path::new("d/node-3")));
-        assert_eq!(last.log(), Path::new("d/node-3.log"));
+        let last = plan.nodes.last().unwrap();
+        assert_eq!((last.id, last.data_dir.as_path()), (3, Path::new("d/node-3")));
+        assert_eq!(last.log.as_path(), Path::new("d/node-3.log"));
     }
 
     #[test]
     fn ports_beyond_the_last_are_refused() {
-        assert_eq!(Plan::new(1, Path::new("d"), 65535, 0).unwrap().nodes().len(), 1);
+        assert_eq!(Plan::new(1, Path::new("d"), 65535, 0).unwrap().nodes.len(), 1);
         assert!(Plan::new(2, Path::new("d"), 65535, 0).is_err());
     }
 
@@ -160,8 +129,8 @@ mod tests {
     fn many_nodes_serve_etcds_api_on_ports_of_their_own_or_not_at_all() {
         let ports = |nodes, base| {
             let plan = Plan::new(nodes, Path::new("d"), 1, base).unwrap();
-            let port = |node: &NodePlan| node.grpc_addr()?.rsplit_once(':')?.1.parse::<u16>().ok();
-            plan.nodes().iter().map(port).collect::<Vec<_>>()
+            let port = |node: &NodePlan| node.grpc_addr.as_deref()?.rsplit_once(':')?.1.parse::<u16>().ok();
+            plan.nodes.iter().map(port).collect::<Vec<_>>()
         };
         assert_eq!(ports(3, 0), [None; 3]);
         let many = ports(99, 2379);

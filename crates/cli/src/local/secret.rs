@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use super::plan::{NodePlan, Plan};
+use super::plan::Plan;
 use super::{DEFAULT_FOLDER, FAILED};
 use crate::failure::Failure;
 use crate::files::{PRIVATE, replace};
@@ -23,7 +23,7 @@ pub(super) fn file(folder: &Path) -> PathBuf {
 
 /// The secret of a planned cluster, which has one afterwards.
 pub(super) fn of(plan: &Plan) -> Result<String, Failure> {
-    let path = file(plan.folder());
+    let path = file(&plan.folder);
     let secret = match fs::read_to_string(&path) {
         Ok(secret) => secret.trim_end().to_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -36,8 +36,8 @@ pub(super) fn of(plan: &Plan) -> Result<String, Failure> {
         }
         Err(error) => return Err(cannot("read", &path, &error)),
     };
-    for folder in plan.nodes().iter().map(NodePlan::data_dir) {
-        keep(&file(folder), &secret)?;
+    for node in &plan.nodes {
+        keep(&file(&node.data_dir), &secret)?;
     }
     Ok(secret)
 }

@@ -32,14 +32,14 @@ impl Certificates {
     /// Makes them for all nodes of a plan, and one for clients.
     pub(super) fn make(plan: &Plan) -> Result<Self, Failure> {
         // Commands are run in other folders too.
-        let mut store = Store::open(&std::path::absolute(plan.folder())?.join(FOLDER))?;
+        let mut store = Store::open(&std::path::absolute(&plan.folder)?.join(FOLDER))?;
         let hosts = LOOPBACK.map(str::to_owned).to_vec();
         let node = |node: &NodePlan| Owner {
-            name: format!("node-{}", node.id()),
+            name: format!("node-{}", node.id),
             hosts: hosts.clone(),
             role: Role::Member,
         };
-        let nodes = store.sign(plan.nodes().iter().map(node).collect(), DAYS, true)?;
+        let nodes = store.sign(plan.nodes.iter().map(node).collect(), DAYS, true)?;
         let client = Owner { name: "client".to_owned(), hosts: Vec::new(), role: Role::Client };
         let client = store.sign(vec![client], DAYS, true)?.pop().expect("one was asked for");
         Ok(Self { authority: store.authority_file(), revoked: store.list_file(), nodes, client })
