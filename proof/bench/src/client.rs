@@ -79,7 +79,7 @@ impl<A: Ask> Driver<A> {
         asker: A,
         clients: usize,
     ) -> Self {
-        let rng = StdRng::seed_from_u64(shared.plan.seed.wrapping_add(number as u64).wrapping_add(1));
+        let rng = StdRng::seed_from_u64(shared.plan.args.seed.wrapping_add(number as u64).wrapping_add(1));
         Self { shared, stats, asker, clients, rng, back_off: FIRST_BACK_OFF }
     }
 
@@ -103,7 +103,7 @@ impl<A: Ask> Driver<A> {
                     // Not asked again: the server believes that it was carried out.
                     Ended::Wrong { .. } => break,
                     Ended::Refused { retry_after, .. } => {
-                        let asked = retry_after.filter(|_| !shared.plan.ignore_retry_after);
+                        let asked = retry_after.filter(|_| !shared.plan.args.ignore_retry_after);
                         let wait = asked.unwrap_or_else(|| self.next_back_off());
                         self.wait(wait).await;
                         self.asker.after_refusal().await;

@@ -297,7 +297,7 @@ pub(crate) struct RequestTemplate {
 
 /// The fixed parts of a request: method and start of the path, the rest of the
 /// path, and what of the body surrounds key and value.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Shape {
     /// Method and path up to the key, or the whole path.
     pub(crate) start: &'static str,

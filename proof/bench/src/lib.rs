@@ -141,7 +141,7 @@ fn exit_code(outcome: &Outcome) -> u8 {
 }
 
 fn publish(outcome: &Outcome, output: Output) -> io::Result<()> {
-    if let Some(path) = &outcome.plan.timeline {
+    if let Some(path) = &outcome.plan.args.timeline {
         report::write_timeline(path, &outcome.stats.slots)?;
     }
     let report = Report::new(outcome);

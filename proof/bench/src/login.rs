@@ -124,15 +124,15 @@ impl Login {
 pub(crate) async fn log_in(plan: &Plan) -> Result<Option<HeaderValue>, RunError> {
     let Some(login) = &plan.login else { return Ok(None) };
     let mut reasons = Vec::new();
-    for endpoint in &plan.endpoints {
+    for endpoint in &plan.args.endpoints {
         let asking = async {
-            match plan.api {
+            match plan.args.api {
                 Api::Http => login.over_http(&plan.connector, endpoint).await,
                 Api::Grpc => login.over_grpc(&plan.connector, endpoint).await,
             }
         };
         let answer =
-            timeout(plan.timeout, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            timeout(plan.args.timeout, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
         match answer.and_then(|token| HeaderValue::try_from(token).map_err(|error| error.to_string())) {
             Ok(token) => return Ok(Some(token)),
             Err(reason) => reasons.push(format!("{endpoint}: {reason}")),

@@ -49,7 +49,7 @@ pub(crate) struct GrpcAsker {
 
 impl GrpcAsker {
     pub(crate) fn new(shared: Arc<Shared>, common: Arc<SharedConnection>) -> Self {
-        let timer = Box::pin(sleep(shared.plan.timeout));
+        let timer = Box::pin(sleep(shared.plan.args.timeout));
         Self { shared, common, generation: 0, endpoint: 0, connection: None, timer }
     }
 
@@ -84,10 +84,10 @@ impl Ask for GrpcAsker {
         let Self { shared, connection, timer, .. } = self;
         let (connection, put, range) = connection.as_mut().expect("it was connected above");
         let values = &shared.values;
-        let mut key = vec![0; shared.plan.key_size];
+        let mut key = vec![0; shared.plan.args.key_size];
         write_key(&mut key, number);
         let key = Bytes::from(key);
-        let deadline = Instant::now() + shared.plan.timeout;
+        let deadline = Instant::now() + shared.plan.args.timeout;
         let answer = if operation.is_write() {
             let request = pb::PutRequest { key, value: values.pick_shared(rng), ..Default::default() };
             let answer = by_deadline(timer, deadline, connection.call_at(put.clone(), &request)).await;

@@ -35,7 +35,7 @@ impl HttpAsker {
     /// The connection `number` of a run.
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
         let plan = &shared.plan;
-        let buffer = vec![0; plan.value_size.saturating_add(1024).clamp(4 * 1024, 64 * 1024)];
+        let buffer = vec![0; plan.args.value_size.saturating_add(1024).clamp(4 * 1024, 64 * 1024)];
         Self {
             endpoint: number,
             stream: None,
@@ -43,7 +43,7 @@ impl HttpAsker {
             requests_for: None,
             reader: ResponseReader::new(KEPT_BODY),
             buffer,
-            timer: Box::pin(sleep(plan.timeout)),
+            timer: Box::pin(sleep(plan.args.timeout)),
             shared,
         }
     }
@@ -59,13 +59,16 @@ impl HttpAsker {
                 .map(|&operation| {
                     let shape = operation.shape();
                     let token = shared.token.as_ref();
-                    (operation, RequestTemplate::new(shape, host, token, plan.key_size, plan.value_size))
+                    (
+                        operation,
+                        RequestTemplate::new(shape, host, token, plan.args.key_size, plan.args.value_size),
+                    )
                 })
                 .collect();
             self.requests_for = Some(self.endpoint);
         }
         let connecting =
-            timeout(CONNECT_TIMEOUT.min(shared.plan.timeout), shared.plan.connector.connect(host));
+            timeout(CONNECT_TIMEOUT.min(shared.plan.args.timeout), shared.plan.connector.connect(host));
         let stream = match connecting.await {
             Ok(connected) => connected?,
             Err(_) => return Err(Failure::Connect(std::io::ErrorKind::TimedOut.into())),
@@ -119,7 +122,7 @@ impl Ask for HttpAsker {
             .expect("connecting prepares a request for every operation of the plan");
         write_key(request.key_mut(), key);
         let value = if request.has_value() { shared.values.pick(rng) } else { b"" };
-        let deadline = Instant::now() + shared.plan.timeout;
+        let deadline = Instant::now() + shared.plan.args.timeout;
         let answer = by_deadline(timer, deadline, exchange(stream_now, request, value, reader, buffer)).await;
         let response = match answer.unwrap_or(Err(Failure::Timeout)) {
             Ok(response) => response,

@@ -152,35 +152,16 @@ pub(crate) struct Invalid(pub(crate) String);
 /// Checked options.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
-    pub(crate) endpoints: Vec<String>,
+    /// The options, with those filled in that follow from others, and endpoints as `host:port`.
+    pub(crate) args: Args,
     pub(crate) connector: Connector,
-    pub(crate) leader_only: bool,
-    pub(crate) api: Api,
-    pub(crate) workload: Workload,
-    pub(crate) clients: usize,
     pub(crate) connections: usize,
-    pub(crate) threads: usize,
-    pub(crate) keys: u64,
-    pub(crate) key_size: usize,
-    pub(crate) value_size: usize,
-    pub(crate) sequential: bool,
-    pub(crate) read_percent: u8,
-    pub(crate) duration: Option<Duration>,
-    pub(crate) ops: Option<u64>,
-    pub(crate) warmup: Duration,
-    pub(crate) timeout: Duration,
-    pub(crate) give_up: Duration,
-    pub(crate) ignore_retry_after: bool,
-    pub(crate) seed: u64,
-    pub(crate) interval: Duration,
-    pub(crate) timeline: Option<PathBuf>,
-    pub(crate) pids: Vec<u32>,
     pub(crate) login: Option<Login>,
 }
 
 impl Plan {
     /// Checks the options and fills in what follows from others.
-    pub(crate) fn new(args: Args) -> Result<Self, Invalid> {
+    pub(crate) fn new(mut args: Args) -> Result<Self, Invalid> {
         let load = args.workload == Workload::Load;
         let grpc = args.api == Api::Grpc;
         let connections = args.connections.unwrap_or(args.clients);
@@ -209,38 +190,19 @@ impl Plan {
             return Err(Invalid(message));
         }
         let endpoints = args.endpoints.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?;
-        let ops = if load { Some(args.keys) } else { args.ops };
-        Ok(Self {
-            endpoints,
-            connector: Connector::new(&args.endpoints, &args.tls, args.api)?,
-            leader_only: args.leader_only,
-            api: args.api,
-            workload: args.workload,
-            clients: args.clients,
-            connections,
-            threads: args.threads.min(connections),
-            keys: args.keys,
-            key_size: args.key_size,
-            value_size: args.value_size,
-            sequential: args.sequential || load,
-            read_percent: args.read_percent,
-            duration: args.duration.or(ops.is_none().then_some(DEFAULT_DURATION)),
-            ops,
-            warmup: if load { Duration::ZERO } else { args.warmup },
-            timeout: args.timeout,
-            give_up: args.give_up,
-            ignore_retry_after: args.ignore_retry_after,
-            seed: args.seed,
-            interval: args.interval,
-            timeline: args.timeline,
-            pids: args.pids,
-            login: args.login.login()?,
-        })
+        let connector = Connector::new(&args.endpoints, &args.tls, args.api)?;
+        args.endpoints = endpoints;
+        args.threads = args.threads.min(connections);
+        if load {
+            (args.ops, args.sequential, args.warmup) = (Some(args.keys), true, Duration::ZERO);
+        }
+        args.duration = args.duration.or(args.ops.is_none().then_some(DEFAULT_DURATION));
+        Ok(Self { login: args.login.login()?, args, connector, connections })
     }
 
     /// The kinds of operation that the workload is made of.
     pub(crate) fn operations(&self) -> &'static [Operation] {
-        match self.workload {
+        match self.args.workload {
             Workload::Put | Workload::Load | Workload::Failover => &[Operation::Put],
             Workload::Get => &[Operation::Get],
             Workload::GetLocal => &[Operation::GetLocal],
@@ -252,7 +214,7 @@ impl Plan {
 
     /// The workload's name on the command line.
     pub(crate) fn workload_name(&self) -> String {
-        self.workload.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.args.workload.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
     /// True if the workload writes.
@@ -312,16 +274,16 @@ pub(crate) mod tests {
     fn what_is_not_said_follows_from_the_rest() {
         let plan =
             Plan::new(args(&["--clients", "5", "--endpoints", "http://a:1/,b:2", "--threads", "9"])).unwrap();
-        assert_eq!((plan.connections, plan.threads, plan.duration), (5, 5, Some(DEFAULT_DURATION)));
-        assert_eq!(plan.endpoints, ["a:1", "b:2"]);
+        assert_eq!((plan.connections, plan.args.threads, plan.args.duration), (5, 5, Some(DEFAULT_DURATION)));
+        assert_eq!(plan.args.endpoints, ["a:1", "b:2"]);
         let load = Plan::new(args(&["--workload", "load", "--keys", "7", "--warmup", "3"])).unwrap();
         assert_eq!(
-            (load.ops, load.duration, load.warmup, load.sequential),
+            (load.args.ops, load.args.duration, load.args.warmup, load.args.sequential),
             (Some(7), None, Duration::ZERO, true)
         );
-        assert_eq!(Plan::new(args(&["--ops", "9"])).unwrap().duration, None);
+        assert_eq!(Plan::new(args(&["--ops", "9"])).unwrap().args.duration, None);
         assert_eq!(
-            Plan::new(args(&["--duration", "0.5"])).unwrap().duration,
+            Plan::new(args(&["--duration", "0.5"])).unwrap().args.duration,
             Some(Duration::from_millis(500))
         );
     }

@@ -46,8 +46,8 @@ pub(crate) struct Route {
 impl Route {
     /// The route of `plan`, whose user shows `token`.
     pub(crate) fn new(plan: &Plan, token: Option<HeaderValue>) -> Self {
-        let (endpoints, connector) = (plan.endpoints.clone(), plan.connector.clone());
-        Self { endpoints, connector, token, leader_only: plan.leader_only, found: Mutex::new(None) }
+        let (endpoints, connector) = (plan.args.endpoints.clone(), plan.connector.clone());
+        Self { endpoints, connector, token, leader_only: plan.args.leader_only, found: Mutex::new(None) }
     }
 
     /// The `host:port` of an endpoint; numbers wrap around.

@@ -25,7 +25,7 @@ use crate::over_http::HttpAsker;
 use crate::plan::{Api, Plan};
 use crate::process::Watched;
 use crate::route::Route;
-use crate::stats::{Gap, Stats};
+use crate::stats::{Gap, Stats, nanos};
 use crate::workload::{Operation, Values, Workload};
 
 /// How often processes are sampled and the end conditions looked at.
@@ -77,10 +77,6 @@ impl Live {
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
-}
-
 /// The next step of a client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticket {
@@ -115,11 +111,11 @@ impl Shared {
         Self {
             route: Route::new(&plan, token.clone()),
             token,
-            values: Values::new(plan.value_size, plan.seed),
+            values: Values::new(plan.args.value_size, plan.args.seed),
             live: Live::default(),
-            ready: Barrier::new(match plan.api {
+            ready: Barrier::new(match plan.args.api {
                 Api::Http => plan.connections,
-                Api::Grpc => plan.clients,
+                Api::Grpc => plan.args.clients,
             }),
             began: OnceLock::new(),
             stop: AtomicBool::new(false),
@@ -137,7 +133,7 @@ impl Shared {
 
     /// When measuring starts; unknown while connections are being made.
     fn start(&self) -> Option<Instant> {
-        self.began.get().map(|began| *began + self.plan.warmup)
+        self.began.get().map(|began| *began + self.plan.args.warmup)
     }
 
     /// True if an operation that begins now counts.
@@ -152,11 +148,8 @@ impl Shared {
 
     /// True if no further operation may begin.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
-        let past_end = self
-            .plan
-            .duration
-            .is_some_and(|duration| self.is_measured(now) && self.since_start(now) >= duration);
-        past_end || self.stop.load(Relaxed)
+        let is_past = |duration| self.is_measured(now) && self.since_start(now) >= duration;
+        self.plan.args.duration.is_some_and(is_past) || self.stop.load(Relaxed)
     }
 
     /// The next operation; `None` when the run is over.
@@ -165,7 +158,7 @@ impl Shared {
             return None;
         }
         let plan = &self.plan;
-        if let Some(ops) = plan.ops
+        if let Some(ops) = plan.args.ops
             && self.is_measured(now)
             && self.claimed.fetch_add(1, Relaxed) >= ops
         {
@@ -173,15 +166,15 @@ impl Shared {
         }
         let operation = match plan.operations() {
             [only] => *only,
-            _ if rng.random_range(0..100) < plan.read_percent => Operation::Get,
+            _ if rng.random_range(0..100) < plan.args.read_percent => Operation::Get,
             _ => Operation::Put,
         };
-        let key = if plan.sequential {
-            self.sequence.fetch_add(1, Relaxed) % plan.keys
+        let key = if plan.args.sequential {
+            self.sequence.fetch_add(1, Relaxed) % plan.args.keys
         } else {
-            rng.random_range(0..plan.keys)
+            rng.random_range(0..plan.args.keys)
         };
-        Some(Ticket { operation, key, until_done: plan.workload == Workload::Load })
+        Some(Ticket { operation, key, until_done: plan.args.workload == Workload::Load })
     }
 }
 
@@ -211,12 +204,12 @@ pub(crate) async fn carry_out_until(
     let token = log_in(&plan).await?;
     let shared = Arc::new(Shared::new(plan, token));
     let plan = &shared.plan;
-    if plan.leader_only && shared.route.leader().await.is_none() {
-        return Err(RunError::NoLeader(plan.endpoints.join(", ")));
+    if plan.args.leader_only && shared.route.leader().await.is_none() {
+        return Err(RunError::NoLeader(plan.args.endpoints.join(", ")));
     }
-    let servers = plan.pids.iter().map(|&pid| Watched::start(pid).ok_or(RunError::NoProcess(pid)));
+    let servers = plan.args.pids.iter().map(|&pid| Watched::start(pid).ok_or(RunError::NoProcess(pid)));
     let mut observer = Observer::new(Arc::clone(&shared), servers.collect::<Result<_, _>>()?);
-    let mut threads = (0..plan.threads)
+    let mut threads = (0..plan.args.threads)
         .map(|thread| spawn(Arc::clone(&shared), thread))
         .collect::<io::Result<JoinSet<_>>>()?;
     let mut ticks = interval(TICK);
@@ -225,7 +218,7 @@ pub(crate) async fn carry_out_until(
     let mut interrupted = false;
     let mut enough = pin!(enough);
     let mut is_enough = false;
-    let mut stats = Stats::new();
+    let mut stats = Stats::default();
     loop {
         tokio::select! {
             part = threads.join_next() => match part {
@@ -248,8 +241,8 @@ pub(crate) async fn carry_out_until(
     }
     observer.sample();
     // A timed run lasts its time even when nothing was answered towards its end.
-    let early = plan.ops.is_some() || shared.stop.load(Relaxed);
-    let least = plan.duration.filter(|_| !early).unwrap_or_default();
+    let early = plan.args.ops.is_some() || shared.stop.load(Relaxed);
+    let least = plan.args.duration.filter(|_| !early).unwrap_or_default();
     let elapsed = stats.last_end.max(least);
     if plan.writes() {
         // A run that ended while no write was acknowledged must not look better
@@ -257,14 +250,8 @@ pub(crate) async fn carry_out_until(
         let began = shared.live.last_acknowledged();
         stats.gap(Gap { length: elapsed.saturating_sub(began), began });
     }
-    Ok(Outcome {
-        plan: plan.clone(),
-        stats,
-        elapsed,
-        client: observer.client,
-        servers: observer.servers,
-        gave_up: observer.gave_up,
-    })
+    let Observer { client, servers, gave_up, .. } = observer;
+    Ok(Outcome { plan: plan.clone(), stats, elapsed, client, servers, gave_up })
 }
 
 /// Starts a thread for every `threads`-th connection; the task ends with its counts.
@@ -275,18 +262,17 @@ fn spawn(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (done, result) = oneshot::channel();
     thread::Builder::new().name(format!("bench-{thread}")).spawn(move || {
-        let stats = Arc::new(Mutex::new(Stats::new()));
-        let (connections, threads) = (shared.plan.connections, shared.plan.threads);
+        let stats = Arc::new(Mutex::new(Stats::default()));
+        let (connections, threads) = (shared.plan.connections, shared.plan.args.threads);
         runtime.block_on(async {
             let mut drivers = JoinSet::new();
             for number in (thread..connections).step_by(threads) {
-                let clients = share(shared.plan.clients, connections, number);
+                let clients = share(shared.plan.args.clients, connections, number);
                 start(&mut drivers, &shared, &stats, number, clients);
             }
             drivers.join_all().await;
         });
-        let stats =
-            std::mem::replace(&mut *stats.lock().unwrap_or_else(PoisonError::into_inner), Stats::new());
+        let stats = std::mem::take(&mut *stats.lock().unwrap_or_else(PoisonError::into_inner));
         // Nobody waits for the counts when the run was abandoned.
         let _ = done.send(stats);
     })?;
@@ -301,7 +287,7 @@ fn start(
     number: usize,
     clients: usize,
 ) {
-    match shared.plan.api {
+    match shared.plan.args.api {
         Api::Http => {
             let asker = HttpAsker::new(Arc::clone(shared), number);
             drivers.spawn(Driver::new(Arc::clone(shared), Arc::clone(stats), number, asker, clients).drive());
@@ -368,11 +354,11 @@ impl Observer {
         let succeeded = self.shared.live.succeeded.load(Relaxed);
         if succeeded > self.last_success.0 {
             self.last_success = (succeeded, now);
-        } else if now.saturating_duration_since(self.last_success.1) >= self.shared.plan.give_up {
+        } else if now.saturating_duration_since(self.last_success.1) >= self.shared.plan.args.give_up {
             self.gave_up = true;
             self.shared.stop.store(true, Relaxed);
         }
-        let every = self.shared.plan.interval;
+        let every = self.shared.plan.args.interval;
         if !every.is_zero() && now.saturating_duration_since(self.last_line) >= every {
             self.print_progress(now, succeeded);
         }

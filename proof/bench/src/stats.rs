@@ -39,9 +39,9 @@ pub(crate) struct Gap {
 }
 
 /// The counts of one thread, or of all of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Stats {
-    latencies: Vec<(Operation, Histogram<u64>)>,
+    latencies: BTreeMap<Operation, Histogram<u64>>,
     pub(crate) absent: u64,
     pub(crate) wrong: u64,
     pub(crate) errors: BTreeMap<String, u64>,
@@ -53,23 +53,9 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    pub(crate) fn new() -> Self {
-        Self {
-            latencies: Vec::new(),
-            absent: 0,
-            wrong: 0,
-            errors: BTreeMap::new(),
-            samples: Vec::new(),
-            slots: Vec::new(),
-            longest_gap: Gap::default(),
-            last_end: Duration::ZERO,
-        }
-    }
-
     /// Counts an operation that succeeded at `at` from the start.
     pub(crate) fn succeeded(&mut self, operation: Operation, at: Duration, latency: Duration) {
-        let nanos = u64::try_from(latency.min(LONGEST).as_nanos()).unwrap_or(u64::MAX);
-        self.histogram(operation).saturating_record(nanos);
+        self.histogram(operation).saturating_record(nanos(latency.min(LONGEST)));
         self.last_end = self.last_end.max(at);
         let slot = self.slot(at);
         slot.operations = slot.operations.saturating_add(1);
@@ -82,7 +68,7 @@ impl Stats {
         let slot = self.slot(at);
         slot.errors = slot.errors.saturating_add(1);
         let known = self.errors.contains_key(kind) || self.errors.len() < MAX_ERROR_KINDS;
-        add(&mut self.errors, if known { kind } else { "other" }, 1);
+        *self.errors.entry(if known { kind } else { "other" }.to_owned()).or_default() += 1;
         self.add_sample(detail);
     }
 
@@ -101,7 +87,7 @@ impl Stats {
         self.absent = self.absent.saturating_add(other.absent);
         self.wrong = self.wrong.saturating_add(other.wrong);
         for (kind, count) in &other.errors {
-            add(&mut self.errors, kind, *count);
+            *self.errors.entry(kind.clone()).or_default() += count;
         }
         for sample in &other.samples {
             self.add_sample(sample);
@@ -121,14 +107,12 @@ impl Stats {
     /// Latencies in nanoseconds, by kind of operation; kinds that never
     /// succeeded are left out.
     pub(crate) fn latencies(&self) -> impl Iterator<Item = (Operation, &Histogram<u64>)> {
-        Operation::ALL.into_iter().filter_map(|operation| {
-            self.latencies.iter().find(|(other, _)| *other == operation).map(|(kind, counts)| (*kind, counts))
-        })
+        self.latencies.iter().map(|(operation, latencies)| (*operation, latencies))
     }
 
     /// How many operations succeeded.
     pub(crate) fn operations(&self) -> u64 {
-        self.latencies.iter().map(|(_, latencies)| latencies.len()).sum()
+        self.latencies.values().map(Histogram::len).sum()
     }
 
     /// How many failed.
@@ -137,14 +121,7 @@ impl Stats {
     }
 
     fn histogram(&mut self, operation: Operation) -> &mut Histogram<u64> {
-        let at = self.latencies.iter().position(|(other, _)| *other == operation);
-        let at = at.unwrap_or_else(|| {
-            let longest = u64::try_from(LONGEST.as_nanos()).unwrap_or(u64::MAX);
-            let latencies = Histogram::new_with_bounds(1, longest, 3).expect("the bounds are valid");
-            self.latencies.push((operation, latencies));
-            self.latencies.len().saturating_sub(1)
-        });
-        &mut self.latencies.get_mut(at).expect("it was found or added").1
+        self.latencies.entry(operation).or_insert_with(latency_histogram)
     }
 
     fn slot(&mut self, at: Duration) -> &mut Slot {
@@ -163,12 +140,13 @@ impl Stats {
     }
 }
 
-fn add(errors: &mut BTreeMap<String, u64>, kind: &str, count: u64) {
-    if let Some(before) = errors.get_mut(kind) {
-        *before = before.saturating_add(count);
-    } else {
-        errors.insert(kind.to_owned(), count);
-    }
+/// An empty histogram of nanoseconds.
+pub(crate) fn latency_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, nanos(LONGEST), 3).expect("the bounds are valid")
+}
+
+pub(crate) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -181,8 +159,8 @@ mod tests {
 
     #[test]
     fn merged_counts_are_those_of_one_thread_that_did_it_all() {
-        let mut parts = [Stats::new(), Stats::new()];
-        let mut whole = Stats::new();
+        let mut parts = [Stats::default(), Stats::default()];
+        let mut whole = Stats::default();
         for n in 0..1_000_u64 {
             let operation = if n % 3 == 0 { Operation::Put } else { Operation::Get };
             for stats in [&mut parts[(n % 2) as usize], &mut whole] {
@@ -213,7 +191,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_within_a_thousandth() {
-        let mut stats = Stats::new();
+        let mut stats = Stats::default();
         (1..=10_000).for_each(|n| stats.succeeded(Operation::Put, millis(1), Duration::from_micros(n)));
         let (_, latencies) = stats.latencies().next().unwrap();
         let p99 = latencies.value_at_quantile(0.99) as f64;
@@ -222,7 +200,7 @@ mod tests {
 
     #[test]
     fn kinds_of_error_are_bounded() {
-        let mut stats = Stats::new();
+        let mut stats = Stats::default();
         (0..1_000).for_each(|n| stats.failed(&format!("kind {n}"), "detail", millis(n)));
         assert!(stats.errors.len() <= MAX_ERROR_KINDS + 1);
         assert_eq!(stats.error_count(), 1_000);

@@ -32,7 +32,7 @@ pub enum Workload {
 }
 
 /// One kind of operation; latencies are kept apart by kind.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Operation {
     Put,
     Get,
@@ -42,8 +42,6 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub(crate) const ALL: [Self; 5] = [Self::Put, Self::Get, Self::GetLocal, Self::SeedPut, Self::SeedRead];
-
     /// The name in reports; stable.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -61,8 +59,7 @@ impl Operation {
 
     /// The fixed parts of the request.
     pub(crate) fn shape(self) -> Shape {
-        let empty =
-            Shape { start: "", query: "", body_start: None, body_middle: "", body_end: "", has_value: false };
+        let empty = Shape::default();
         match self {
             Self::Put => Shape { start: "PUT /v1/kv/", has_value: true, ..empty },
             Self::Get => Shape { start: "GET /v1/kv/", ..empty },

@@ -291,7 +291,7 @@ impl Writers {
         enough: impl Future<Output = ()>,
     ) -> Result<Outcome, ScenarioError> {
         let mut plan = servers.plan(Workload::Failover, self.clients, 100_000)?;
-        plan.duration = Some(Duration::from_secs(24 * 3600));
+        plan.args.duration = Some(Duration::from_secs(24 * 3600));
         Ok(carry_out_until(plan, enough).await?)
     }
 

@@ -81,7 +81,7 @@ impl Lists {
         let before = written();
         for _ in 0..self.writes {
             let mut plan = self.servers.plan(Workload::Load, 64, self.keys)?;
-            plan.value_size = self.value_size;
+            plan.args.value_size = self.value_size;
             let filled = carry_out(plan).await?.stats.operations();
             if filled < self.keys {
                 return Err(ScenarioError::Wrong(format!("only {filled} keys were written")));

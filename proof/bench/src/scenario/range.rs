@@ -72,7 +72,7 @@ impl Stream {
         at_least_one(&[("--keys", self.keys), ("--rounds", self.rounds as u64)])?;
         if !self.no_fill {
             let mut plan = self.servers.plan(Workload::Load, 64, self.keys)?;
-            plan.value_size = self.value_size;
+            plan.args.value_size = self.value_size;
             let filled = carry_out(plan).await?;
             if filled.stats.operations() < self.keys {
                 return Err(ScenarioError::Wrong(format!(
