@@ -5,13 +5,17 @@ use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
+use http::HeaderValue;
 use kvorum_client_tls::Fault;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, Sleep};
 
 use crate::client::Ended;
-use crate::connect::Stream;
-use crate::http1::{Malformed, RequestTemplate, Response, ResponseReader};
+use crate::connect::{Connector, Stream};
+use crate::http1::{Malformed, RequestTemplate, Response, ResponseReader, Shape};
+
+/// A status, or the answer to a login, is a few hundred bytes.
+const MAX_BODY_BYTES: usize = 64 * 1024;
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +67,22 @@ impl From<Failure> for Ended {
     fn from(failure: Failure) -> Self {
         Self::Broke { kind: failure.kind(), detail: failure.to_string() }
     }
+}
+
+/// Asks once, on a connection of its own, and answers the body. `start` is the method and the path.
+pub(crate) async fn ask_once(
+    connector: &Connector,
+    endpoint: &str,
+    token: Option<&HeaderValue>,
+    start: &'static str,
+    json: Option<&str>,
+) -> Result<Vec<u8>, Failure> {
+    let shape = Shape { start, body_start: json.map(|_| ""), has_value: json.is_some(), ..Shape::default() };
+    let json = json.unwrap_or_default().as_bytes();
+    let request = RequestTemplate::new(shape, endpoint, token, 0, json.len());
+    let mut reader = ResponseReader::new(MAX_BODY_BYTES);
+    exchange(&mut connector.connect(endpoint).await?, &request, json, &mut reader, &mut [0; 2048]).await?;
+    Ok(reader.body_start().to_vec())
 }
 
 /// Sends the request with `value` in it and reads the whole answer.

@@ -44,14 +44,14 @@ pub(crate) enum CallError {
 pub(crate) trait Call: Message {
     /// `/package.Service/Method`.
     const PATH: &'static str;
-    type Answer: Message + Default;
+    type Response: Message + Default;
 }
 
 macro_rules! calls {
     ($($path:literal: $ask:ident -> $answer:ident),+ $(,)?) => {
         $(impl Call for pb::$ask {
             const PATH: &'static str = concat!("/etcdserverpb.", $path);
-            type Answer = pb::$answer;
+            type Response = pb::$answer;
         })+
     };
 }
@@ -87,13 +87,13 @@ impl Connection {
             .map_err(|error| Failure::Connect(io::Error::new(io::ErrorKind::InvalidInput, error)))?;
         let connecting = async {
             let stream = connector.connect(host).await?;
-            Ok(http2::handshake(TokioExecutor::new(), TokioIo::new(Gathering::new(stream))).await?)
+            Ok::<_, Failure>(
+                http2::handshake(TokioExecutor::new(), TokioIo::new(Gathering::new(stream))).await?,
+            )
         };
-        let connected: Result<_, Failure> = match timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(connected) => connected,
-            Err(_) => Err(Failure::Connect(io::ErrorKind::TimedOut.into())),
-        };
-        let (sender, connection) = connected?;
+        let connected = timeout(CONNECT_TIMEOUT, connecting).await;
+        let (sender, connection) =
+            connected.map_err(|_| Failure::Connect(io::ErrorKind::TimedOut.into()))??;
         // A connection that breaks shows in the calls on it.
         tokio::spawn(async { drop(connection.await) });
         let mut headers = HeaderMap::with_capacity(3);
@@ -113,7 +113,7 @@ impl Connection {
     }
 
     /// Calls, and waits for the answer.
-    pub(crate) async fn call<C: Call>(&mut self, message: &C) -> Result<C::Answer, CallError> {
+    pub(crate) async fn call<C: Call>(&mut self, message: &C) -> Result<C::Response, CallError> {
         let target = self.target::<C>();
         self.call_at(target, message).await
     }
@@ -123,7 +123,7 @@ impl Connection {
         &mut self,
         target: Uri,
         message: &C,
-    ) -> Result<C::Answer, CallError> {
+    ) -> Result<C::Response, CallError> {
         let len = message.encoded_len();
         let mut frame = BytesMut::with_capacity(PREFIX.saturating_add(len));
         frame.put_u8(0);
@@ -150,7 +150,7 @@ impl Connection {
         if body.len() < PREFIX || body.get_u8() != 0 || body.get_u32() as usize != body.len() {
             return Err(Failure::NoMessage.into());
         }
-        Ok(C::Answer::decode(body).map_err(|_| Failure::NoMessage)?)
+        Ok(C::Response::decode(body).map_err(|_| Failure::NoMessage)?)
     }
 }
 

@@ -38,20 +38,29 @@ pub(crate) struct Response {
     pub(crate) close: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum State {
+    #[default]
     StatusLine,
-    Headers { seen: usize },
-    Body { left: u64 },
+    Headers {
+        seen: usize,
+    },
+    Body {
+        left: u64,
+    },
     ChunkSize,
-    Chunk { left: u64 },
+    Chunk {
+        left: u64,
+    },
     ChunkEnd,
-    Trailers { seen: usize },
+    Trailers {
+        seen: usize,
+    },
     Done,
 }
 
 /// Reads answers to requests other than HEAD, fed in pieces of any size.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ResponseReader {
     state: State,
     response: Response,
@@ -67,15 +76,7 @@ pub(crate) struct ResponseReader {
 impl ResponseReader {
     /// A reader that keeps at most the first `keep` bytes of each body.
     pub(crate) fn new(keep: usize) -> Self {
-        Self {
-            state: State::StatusLine,
-            response: Response::default(),
-            content_length: None,
-            chunked: false,
-            line: Vec::new(),
-            kept: Vec::new(),
-            keep,
-        }
+        Self { keep, ..Self::default() }
     }
 
     /// Forgets the answer and gets ready for the next one.
@@ -194,7 +195,7 @@ impl ResponseReader {
         if !reason.is_empty() && !reason.starts_with(b" ") {
             return Err(Malformed("the status is not three digits"));
         }
-        let status = number(&code).ok_or(Malformed("the status is not three digits"))?;
+        let status = number(&code, 10).ok_or(Malformed("the status is not three digits"))?;
         self.response.status = u16::try_from(status).unwrap_or_default();
         if self.response.status < 100 {
             return Err(Malformed("the status is below 100"));
@@ -208,7 +209,7 @@ impl ResponseReader {
         let (name, value) = line.split_at(colon);
         let value = value.get(1..).unwrap_or_default().trim_ascii();
         if name.eq_ignore_ascii_case(b"content-length") {
-            let length = number(value).ok_or(Malformed("the content length is not a number"))?;
+            let length = number(value, 10).ok_or(Malformed("the content length is not a number"))?;
             if self.content_length.is_some_and(|other| other != length) {
                 return Err(Malformed("two content lengths disagree"));
             }
@@ -223,7 +224,7 @@ impl ResponseReader {
                 .split(|&byte| byte == b',')
                 .any(|part| part.trim_ascii().eq_ignore_ascii_case(b"close"));
         } else if name.eq_ignore_ascii_case(b"retry-after") {
-            self.response.retry_after_seconds = number(value);
+            self.response.retry_after_seconds = number(value, 10);
         }
         Ok(())
     }
@@ -257,14 +258,14 @@ fn count_header(seen: usize) -> Result<usize, Malformed> {
     Ok(seen.saturating_add(1))
 }
 
-/// A decimal number without sign; `None` for anything else or on overflow.
-fn number(digits: &[u8]) -> Option<u64> {
+/// A number without sign; `None` for anything else or on overflow.
+fn number(digits: &[u8], radix: u32) -> Option<u64> {
     if digits.is_empty() {
         return None;
     }
     digits.iter().try_fold(0_u64, |value, digit| {
-        let digit = char::from(*digit).to_digit(10)?;
-        value.checked_mul(10)?.checked_add(u64::from(digit))
+        let digit = char::from(*digit).to_digit(radix)?;
+        value.checked_mul(radix.into())?.checked_add(u64::from(digit))
     })
 }
 
@@ -273,13 +274,7 @@ fn chunk_size(line: &[u8]) -> Result<u64, Malformed> {
     if digits.is_empty() {
         return Err(Malformed("a chunk has no size"));
     }
-    digits
-        .iter()
-        .try_fold(0_u64, |value, digit| {
-            let digit = char::from(*digit).to_digit(16)?;
-            value.checked_mul(16)?.checked_add(u64::from(digit))
-        })
-        .ok_or(Malformed("a chunk's size is not a hexadecimal number"))
+    number(digits, 16).ok_or(Malformed("a chunk's size is not a hexadecimal number"))
 }
 
 /// A request with fixed bytes around a key of fixed size, and around a value
@@ -322,40 +317,27 @@ impl RequestTemplate {
         key_size: usize,
         value_size: usize,
     ) -> Self {
-        let mut head = Vec::with_capacity(256);
-        let mut key_at = 0;
-        head.extend_from_slice(shape.start.as_bytes());
-        if shape.body_start.is_none() {
-            key_at = head.len();
-            head.resize(head.len().saturating_add(key_size), b'0');
-        }
-        head.extend_from_slice(shape.query.as_bytes());
-        head.extend_from_slice(b" HTTP/1.1\r\nHost: ");
-        head.extend_from_slice(host.as_bytes());
+        let Shape { start, query, body_start, body_middle, body_end, has_value } = shape;
+        let key = "0".repeat(key_size);
+        let value_size = if has_value { value_size } else { 0 };
+        let path_key = if body_start.is_none() { key.as_str() } else { "" };
+        let mut head = format!("{start}{path_key}{query} HTTP/1.1\r\nHost: {host}\r\n").into_bytes();
         if let Some(token) = token {
-            head.extend_from_slice(b"\r\nAuthorization: ");
-            head.extend_from_slice(token.as_bytes());
+            head.extend([b"Authorization: ", token.as_bytes(), b"\r\n"].concat());
         }
-        let value_size = if shape.has_value { value_size } else { 0 };
-        if let Some(body_start) = shape.body_start {
-            let length =
-                [body_start.len(), key_size, shape.body_middle.len(), value_size, shape.body_end.len()];
-            let length: usize = length.iter().sum();
-            head.extend_from_slice(b"\r\nContent-Type: application/json\r\nContent-Length: ");
-            head.extend_from_slice(length.to_string().as_bytes());
-            head.extend_from_slice(b"\r\n\r\n");
-            head.extend_from_slice(body_start.as_bytes());
-            key_at = head.len();
-            head.resize(head.len().saturating_add(key_size), b'0');
-            head.extend_from_slice(shape.body_middle.as_bytes());
-        } else if shape.has_value {
-            head.extend_from_slice(b"\r\nContent-Length: ");
-            head.extend_from_slice(value_size.to_string().as_bytes());
-            head.extend_from_slice(b"\r\n\r\n");
-        } else {
-            head.extend_from_slice(b"\r\n\r\n");
-        }
-        Self { head, key_at, key_size, tail: shape.body_end.as_bytes(), has_value: shape.has_value }
+        let rest = match body_start {
+            Some(body_start) => {
+                let body = format!("{body_start}{key}{body_middle}");
+                let length = body.len() + value_size + body_end.len();
+                format!("Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}")
+            }
+            None if has_value => format!("Content-Length: {value_size}\r\n\r\n"),
+            None => "\r\n".to_owned(),
+        };
+        head.extend(rest.bytes());
+        let key_at =
+            if body_start.is_some() { head.len() - body_middle.len() - key_size } else { start.len() };
+        Self { head, key_at, key_size, tail: body_end.as_bytes(), has_value }
     }
 
     /// The bytes of the key, to be overwritten before the request is sent.

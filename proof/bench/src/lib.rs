@@ -52,75 +52,51 @@ const UNAVAILABLE: u8 = 5;
 /// Blocks until then, and must not be called by an asynchronous task. Only thus is all that it waits
 /// for compiled here, and not again for the binary.
 pub fn run(args: Args) -> u8 {
-    match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime.block_on(carry_out(args)),
-        Err(error) => {
-            eprintln!("error: {error}");
-            FAILED
-        }
-    }
+    let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, error.to_string()));
+    runtime.and_then(|runtime| runtime.block_on(carry_out(args))).unwrap_or_else(|(code, message)| {
+        eprintln!("error: {message}");
+        code
+    })
 }
 
-async fn carry_out(mut args: Args) -> u8 {
+/// The exit code; if it fails, with what is to be said.
+type Exit = Result<u8, (u8, String)>;
+
+async fn carry_out(mut args: Args) -> Exit {
     if let Some(scenario) = args.scenario.take() {
         return run_scenario(&scenario).await;
     }
-    let output = args.output;
-    let plan = match Plan::new(args) {
-        Ok(plan) => plan,
-        Err(error) => {
-            eprintln!("error: {error}");
-            return USAGE;
-        }
-    };
-    match run::carry_out(plan).await {
-        Ok(outcome) => match publish(&outcome, output) {
-            Ok(()) => exit_code(&outcome),
-            Err(error) => {
-                eprintln!("error: the report cannot be written: {error}");
-                FAILED
-            }
-        },
-        Err(error) => {
-            eprintln!("error: {error}");
-            match error {
-                RunError::NoLeader(_) | RunError::NoLogin(_) => UNAVAILABLE,
-                RunError::NoProcess(_) => USAGE,
-                RunError::Threads(_) | RunError::ThreadLost => FAILED,
-            }
-        }
-    }
+    let plan = Plan::new(args).map_err(|error| (USAGE, error.to_string()))?;
+    let outcome = run::carry_out(plan).await.map_err(|error| match error {
+        RunError::NoLeader(_) | RunError::NoLogin(_) => (UNAVAILABLE, error.to_string()),
+        RunError::NoProcess(_) => (USAGE, error.to_string()),
+        RunError::Threads(_) | RunError::ThreadLost => (FAILED, error.to_string()),
+    })?;
+    publish(&outcome).map_err(|error| (FAILED, format!("the report cannot be written: {error}")))?;
+    Ok(exit_code(&outcome))
 }
 
-async fn run_scenario(scenario: &Scenario) -> u8 {
-    let figures = match scenario.carry_out().await {
-        Ok(figures) => figures,
-        Err(error) => {
-            eprintln!("error: {error}");
-            return match error {
-                ScenarioError::Invalid(_) | ScenarioError::Run(RunError::NoProcess(_)) => USAGE,
-                ScenarioError::Wrong(_)
-                | ScenarioError::Memory(_)
-                | ScenarioError::Run(_)
-                | ScenarioError::TaskLost => FAILED,
-                ScenarioError::Connect { .. }
-                | ScenarioError::Stream(_)
-                | ScenarioError::Call(_)
-                | ScenarioError::TooLate(_) => UNAVAILABLE,
-            };
-        }
+async fn run_scenario(scenario: &Scenario) -> Exit {
+    let figures = scenario.carry_out().await.map_err(|error| {
+        let code = match error {
+            ScenarioError::Invalid(_) | ScenarioError::Run(RunError::NoProcess(_)) => USAGE,
+            ScenarioError::Wrong(_)
+            | ScenarioError::Memory(_)
+            | ScenarioError::Run(_)
+            | ScenarioError::TaskLost => FAILED,
+            ScenarioError::Connect { .. }
+            | ScenarioError::Stream(_)
+            | ScenarioError::Call(_)
+            | ScenarioError::TooLate(_) => UNAVAILABLE,
+        };
+        (code, error.to_string())
+    })?;
+    let text = match scenario.servers().output {
+        Output::Text => figures.text(),
+        Output::Json => format!("{:#}", figures.json()),
     };
-    let text = match scenario.output() {
-        Output::Text => figures.text().map_err(io::Error::other),
-        Output::Json => serde_json::to_string_pretty(&figures.json()).map_err(Into::into),
-    };
-    match text.and_then(print) {
-        Ok(()) => DONE,
-        Err(error) => {
-            eprintln!("error: the figures cannot be written: {error}");
-            FAILED
-        }
-    }
+    print(text).map_err(|error| (FAILED, format!("the figures cannot be written: {error}")))?;
+    Ok(DONE)
 }
 
 fn print(mut text: String) -> io::Result<()> {
@@ -140,12 +116,12 @@ fn exit_code(outcome: &Outcome) -> u8 {
     }
 }
 
-fn publish(outcome: &Outcome, output: Output) -> io::Result<()> {
+fn publish(outcome: &Outcome) -> io::Result<()> {
     if let Some(path) = &outcome.plan.args.timeline {
         report::write_timeline(path, &outcome.stats.slots)?;
     }
     let report = Report::new(outcome);
-    print(match output {
+    print(match outcome.plan.args.output {
         Output::Text => report.text().map_err(io::Error::other)?,
         Output::Json => serde_json::to_string_pretty(&report)?,
     })

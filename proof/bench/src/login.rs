@@ -12,14 +12,10 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::connect::Connector;
-use crate::exchange::exchange;
+use crate::exchange::ask_once;
 use crate::grpc::Connection;
-use crate::http1::{RequestTemplate, ResponseReader, Shape};
 use crate::plan::{Api, Invalid, Plan};
 use crate::run::RunError;
-
-/// An answer to a login is a few hundred bytes, a signed token among them.
-const MAX_ANSWER_BYTES: usize = 64 * 1024;
 
 /// Who calls, for servers that ask. Debug output leaves it out.
 #[derive(Clone, Default, clap::Args)]
@@ -83,31 +79,17 @@ impl fmt::Debug for Login {
 /// The answer over HTTP: a token, or why there is none.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Answer {
+struct LoginBody {
     token: String,
     message: String,
 }
 
 impl Login {
     async fn over_http(&self, connector: &Connector, endpoint: &str) -> Result<String, String> {
-        let shape = Shape {
-            start: "POST /v3/auth/authenticate",
-            query: "",
-            body_start: Some(""),
-            body_middle: "",
-            body_end: "",
-            has_value: true,
-        };
         let body = json!({ "name": self.name, "password": self.password }).to_string();
-        let request = RequestTemplate::new(shape, endpoint, None, 0, body.len());
-        let mut reader = ResponseReader::new(MAX_ANSWER_BYTES);
-        let asked = async {
-            let mut stream = connector.connect(endpoint).await?;
-            exchange(&mut stream, &request, body.as_bytes(), &mut reader, &mut [0; 2048]).await
-        };
-        asked.await.map_err(|failure| failure.to_string())?;
-        let answer: Answer =
-            serde_json::from_slice(reader.body_start()).map_err(|error| error.to_string())?;
+        let body = ask_once(connector, endpoint, None, "POST /v3/auth/authenticate", Some(&body)).await;
+        let body = body.map_err(|failure| failure.to_string())?;
+        let answer: LoginBody = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         if answer.token.is_empty() { Err(answer.message) } else { Ok(answer.token) }
     }
 

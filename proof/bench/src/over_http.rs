@@ -1,5 +1,6 @@
 //! Asks over HTTP/1.1, with a connection of its own.
 
+use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use crate::client::{Ask, Ended};
 use crate::connect::Stream;
 use crate::exchange::{Failure, by_deadline, exchange};
 use crate::http1::{RequestTemplate, Response, ResponseReader};
+use crate::plan::Args;
 use crate::route::CONNECT_TIMEOUT;
 use crate::run::Shared;
 use crate::workload::{Operation, Verdict, write_key};
@@ -53,27 +55,16 @@ impl HttpAsker {
         let host = shared.route.endpoint(self.endpoint);
         if self.requests_for != Some(self.endpoint) {
             let plan = &shared.plan;
-            self.requests = plan
-                .operations()
-                .iter()
-                .map(|&operation| {
-                    let shape = operation.shape();
-                    let token = shared.token.as_ref();
-                    (
-                        operation,
-                        RequestTemplate::new(shape, host, token, plan.args.key_size, plan.args.value_size),
-                    )
-                })
-                .collect();
+            let (token, Args { key_size, value_size, .. }) = (shared.token.as_ref(), &plan.args);
+            let request =
+                |of: Operation| RequestTemplate::new(of.shape(), host, token, *key_size, *value_size);
+            self.requests =
+                plan.operations().iter().map(|&operation| (operation, request(operation))).collect();
             self.requests_for = Some(self.endpoint);
         }
         let connecting =
             timeout(CONNECT_TIMEOUT.min(shared.plan.args.timeout), shared.plan.connector.connect(host));
-        let stream = match connecting.await {
-            Ok(connected) => connected?,
-            Err(_) => return Err(Failure::Connect(std::io::ErrorKind::TimedOut.into())),
-        };
-        self.stream = Some(stream);
+        self.stream = Some(connecting.await.map_err(|_| Failure::Connect(ErrorKind::TimedOut.into()))??);
         Ok(())
     }
 

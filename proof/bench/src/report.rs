@@ -122,15 +122,9 @@ impl Report {
         });
         let per_operation =
             |cpu: Duration| (operations > 0).then(|| cpu.as_secs_f64() * 1e6 / operations as f64);
-        let errors = Errors {
-            total: stats.error_count(),
-            by_kind: stats
-                .errors
-                .iter()
-                .map(|(kind, count)| ErrorKind { kind: kind.clone(), count: *count })
-                .collect(),
-            samples: stats.samples.clone(),
-        };
+        let by_kind =
+            stats.errors.iter().map(|(kind, &count)| ErrorKind { kind: kind.clone(), count }).collect();
+        let errors = Errors { total: stats.error_count(), by_kind, samples: stats.samples.clone() };
         let server = |process: &Watched| Server {
             pid: process.pid,
             cpu_seconds: process.cpu().as_secs_f64(),
@@ -242,15 +236,9 @@ pub(crate) fn write_timeline(path: &Path, slots: &[Slot]) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     writeln!(file, "seconds,operations,max_latency_ms,errors")?;
     let mut began = Duration::ZERO;
-    for slot in slots {
-        writeln!(
-            file,
-            "{:.1},{},{:.3},{}",
-            began.as_secs_f64(),
-            slot.operations,
-            slot.max_latency.as_secs_f64() * 1e3,
-            slot.errors
-        )?;
+    for Slot { operations, errors, max_latency } in slots {
+        let (seconds, max_ms) = (began.as_secs_f64(), max_latency.as_secs_f64() * 1e3);
+        writeln!(file, "{seconds:.1},{operations},{max_ms:.3},{errors}")?;
         began = began.saturating_add(SLOT);
     }
     file.flush()

@@ -8,8 +8,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::connect::Connector;
-use crate::exchange::{Failure, exchange};
-use crate::http1::{RequestTemplate, ResponseReader, Shape};
+use crate::exchange::{Failure, ask_once};
 use crate::plan::Plan;
 
 /// How long a connection may take to be made, and a server to tell its role.
@@ -17,8 +16,6 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an answer about the leader holds: many connections fail at once
 /// when a leader ends, and one question serves them all.
 const LEADER_HOLDS: Duration = Duration::from_millis(50);
-/// A status answer is a few hundred bytes.
-const MAX_STATUS_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Deserialize)]
 struct Status {
@@ -28,7 +25,7 @@ struct Status {
 
 /// The last known leader.
 #[derive(Debug)]
-struct Found {
+struct KnownLeader {
     leader: Option<usize>,
     at: Instant,
 }
@@ -40,7 +37,7 @@ pub(crate) struct Route {
     connector: Connector,
     token: Option<HeaderValue>,
     leader_only: bool,
-    found: Mutex<Option<Found>>,
+    found: Mutex<Option<KnownLeader>>,
 }
 
 impl Route {
@@ -93,23 +90,12 @@ impl Route {
             }
         }
         let leader = leader.map(|(_, index)| index);
-        *found = Some(Found { leader, at: Instant::now() });
+        *found = Some(KnownLeader { leader, at: Instant::now() });
         leader
     }
 
     async fn status(&self, endpoint: &str) -> Result<Status, Failure> {
-        let shape = Shape {
-            start: "GET /v1/status",
-            query: "",
-            body_start: None,
-            body_middle: "",
-            body_end: "",
-            has_value: false,
-        };
-        let template = RequestTemplate::new(shape, endpoint, self.token.as_ref(), 0, 0);
-        let mut stream = self.connector.connect(endpoint).await?;
-        let mut reader = ResponseReader::new(MAX_STATUS_BYTES);
-        exchange(&mut stream, &template, b"", &mut reader, &mut [0; 2048]).await?;
-        serde_json::from_slice(reader.body_start()).map_err(|_| Failure::NoStatus)
+        let body = ask_once(&self.connector, endpoint, self.token.as_ref(), "GET /v1/status", None).await?;
+        serde_json::from_slice(&body).map_err(|_| Failure::NoStatus)
     }
 }

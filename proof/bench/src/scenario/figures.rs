@@ -1,6 +1,5 @@
 //! Named figures, in the order in which they were found.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -53,15 +52,12 @@ impl Figures {
     }
 
     /// One figure a line.
-    pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
+    pub(crate) fn text(&self) -> String {
         let width = self.0.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
-        let mut out = String::new();
-        for (name, value) in &self.0 {
-            match value.as_str() {
-                Some(text) => writeln!(out, "{name:width$}  {text}")?,
-                None => writeln!(out, "{name:width$}  {value}")?,
-            }
-        }
-        Ok(out)
+        let line = |(name, value): &(String, Value)| match value.as_str() {
+            Some(text) => format!("{name:width$}  {text}\n"),
+            None => format!("{name:width$}  {value}\n"),
+        };
+        self.0.iter().map(line).collect()
     }
 }

@@ -104,12 +104,7 @@ impl From<Invalid> for ScenarioError {
 }
 
 impl Scenario {
-    /// The form in which the figures are wanted.
-    pub(crate) fn output(&self) -> Output {
-        self.servers().output
-    }
-
-    fn servers(&self) -> &Servers {
+    pub(crate) fn servers(&self) -> &Servers {
         match self {
             Self::WatchFanout(watch::Fanout { servers, .. })
             | Self::WatchIdle(watch::Idle { servers, .. })
