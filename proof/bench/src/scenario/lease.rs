@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,10 +17,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::spread::spread;
-use super::{Figures, ScenarioError, Servers, at_least_one, connection_of, refused};
+use super::{Figures, ScenarioError, Servers, at_least_one, refused};
 use crate::plan::seconds;
 use crate::process::Watched;
 use crate::run::{Outcome, carry_out_until};
+use crate::stats::{latency_histogram, nanos};
 use crate::workload::{Operation, Workload};
 
 /// Streams of keep-alives unless the options say otherwise, and their connections.
@@ -143,18 +144,11 @@ struct Beats {
 
 impl Beats {
     fn new() -> Self {
-        let latencies = Histogram::new_with_bounds(1, 600_000_000_000, 3).expect("the bounds are valid");
-        Self { latencies: Mutex::new(latencies), gone: 0.into() }
+        Self { latencies: Mutex::new(latency_histogram()), gone: 0.into() }
     }
 
-    /// Forgets the latencies up to now.
-    fn restart(&self) {
-        self.latencies.lock().unwrap_or_else(PoisonError::into_inner).reset();
-    }
-
-    /// The answers since the last restart.
-    fn count(&self) -> u64 {
-        self.latencies.lock().unwrap_or_else(PoisonError::into_inner).len()
+    fn latencies(&self) -> MutexGuard<'_, Histogram<u64>> {
+        self.latencies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -178,9 +172,7 @@ impl Beat {
                         let Some(since) = since else {
                             return ScenarioError::Wrong("a keep-alive was answered twice".to_owned());
                         };
-                        let nanos = u64::try_from(since.elapsed().as_nanos()).unwrap_or(u64::MAX);
-                        let mut latencies = beats.latencies.lock().unwrap_or_else(PoisonError::into_inner);
-                        latencies.saturating_record(nanos);
+                        beats.latencies().saturating_record(nanos(since.elapsed()));
                         if answer.ttl <= 0 {
                             beats.gone.fetch_add(1, Relaxed);
                         }
@@ -236,25 +228,23 @@ impl KeepAlive {
         if granting.saturating_add(self.every) >= Duration::from_secs(u64::from(self.ttl)) {
             return Err(refused("the first leases expire before the last are granted; use a longer --ttl"));
         }
-        let channels = self.servers.channels(self.connections.min(streams)).await?;
+        let channels = self.servers.channels(self.connections, streams).await?;
         let beats = Arc::new(Beats::new());
         let mut tasks = JoinSet::new();
         let began = Instant::now();
-        for number in 0..streams {
-            let channel =
-                channels.get(connection_of(number, channels.len())).ok_or(ScenarioError::TaskLost)?;
-            let beat = Beat::open(channel.clone(), Arc::clone(&beats), &mut tasks);
+        for (number, channel) in channels.into_iter().enumerate() {
+            let beat = Beat::open(channel, Arc::clone(&beats), &mut tasks);
             let own = (number as u64..self.leases).step_by(streams).map(|number| ids.id(number)).collect();
             tasks.spawn(beat.keep(own, began, self.every));
         }
         // One whole turn, so that no lease is still on the time of its grant.
         watched(&mut tasks, self.every).await?;
         let mut processes = self.servers.processes()?;
-        beats.restart();
+        beats.latencies().reset();
         let measuring = Instant::now();
         watched(&mut tasks, self.duration).await?;
         processes.iter_mut().for_each(Watched::sample);
-        let (measured, answered) = (measuring.elapsed(), beats.count());
+        let (measured, answered) = (measuring.elapsed(), beats.latencies().len());
 
         let mut figures = Figures::new("lease-keep-alive");
         figures.add("leases", self.leases);
@@ -262,7 +252,7 @@ impl KeepAlive {
         figures.add("granted_per_second", (self.leases as f64 / granting.as_secs_f64()).round());
         figures.add("keep_alives_per_second", (answered as f64 / measured.as_secs_f64()).round());
         figures.add("leases_lost", beats.gone.load(Relaxed));
-        let latencies = beats.latencies.lock().unwrap_or_else(PoisonError::into_inner);
+        let latencies = beats.latencies();
         let at = |quantile| Duration::from_nanos(latencies.value_at_quantile(quantile));
         figures.add_ms("keep_alive_ms_p50", at(0.5));
         figures.add_ms("keep_alive_ms_p99", at(0.99));
@@ -370,15 +360,13 @@ impl Expiry {
     /// at once. Gives how long that took.
     async fn refresh(&self, ids: Ids) -> Result<Duration, ScenarioError> {
         let streams = STREAMS.min(usize::try_from(self.leases).unwrap_or(usize::MAX));
-        let channels = self.servers.channels(CONNECTIONS.min(streams)).await?;
+        let channels = self.servers.channels(CONNECTIONS, streams).await?;
         let beats = Arc::new(Beats::new());
         let mut readers = JoinSet::new();
         let mut senders = JoinSet::new();
         let began = Instant::now();
-        for number in 0..streams {
-            let channel =
-                channels.get(connection_of(number, channels.len())).ok_or(ScenarioError::TaskLost)?;
-            let beat = Beat::open(channel.clone(), Arc::clone(&beats), &mut readers);
+        for (number, channel) in channels.into_iter().enumerate() {
+            let beat = Beat::open(channel, Arc::clone(&beats), &mut readers);
             let own: Vec<_> = (number as u64..self.leases).step_by(streams).collect();
             senders.spawn(async move {
                 for number in own {
@@ -388,7 +376,7 @@ impl Expiry {
             });
         }
         let all = async {
-            while beats.count() < self.leases {
+            while beats.latencies().len() < self.leases {
                 watched(&mut readers, TICK).await?;
             }
             Ok(began.elapsed())

@@ -3,21 +3,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 
-use super::{Figures, ScenarioError, Servers, at_least_one};
+use super::{Figures, ScenarioError, Servers, all_keys, at_least_one};
 use crate::plan::seconds;
 use crate::process;
-use crate::run::carry_out;
-use crate::workload::Workload;
-
-/// All keys of the load generator: they begin with `b`.
-const FROM: &[u8] = b"b";
-const TO: &[u8] = b"c";
 
 /// Options of `lists`.
 #[derive(Debug, Clone, clap::Args)]
@@ -58,11 +51,7 @@ impl Lists {
 
         let channel = self.servers.channel(0).await?;
         let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-        let all = pb::RangeRequest {
-            key: Bytes::from_static(FROM),
-            range_end: Bytes::from_static(TO),
-            ..Default::default()
-        };
+        let all = all_keys();
         let (mut count, mut keys, mut pages) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..self.rounds {
             count.push(self.time(&mut client, pb::RangeRequest { count_only: true, ..all.clone() }).await?);
@@ -80,12 +69,7 @@ impl Lists {
         let written = || self.servers.pids.iter().map(|pid| process::written(*pid)).sum::<Option<u64>>();
         let before = written();
         for _ in 0..self.writes {
-            let mut plan = self.servers.plan(Workload::Load, 64, self.keys)?;
-            plan.args.value_size = self.value_size;
-            let filled = carry_out(plan).await?.stats.operations();
-            if filled < self.keys {
-                return Err(ScenarioError::Wrong(format!("only {filled} keys were written")));
-            }
+            self.servers.fill(self.keys, self.value_size).await?;
         }
         sleep(self.settle).await;
         if let (Some(before), Some(after)) = (before, written())

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use kvorum_client_tls::Options as TlsOptions;
+use kvorum_etcd_proto::etcdserverpb as pb;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -25,7 +26,7 @@ use crate::grpc::{CallError, Connection};
 use crate::login::LoginOptions;
 use crate::plan::{Api, Args, Invalid, Output, Plan, endpoint, seconds};
 use crate::process::Watched;
-use crate::run::RunError;
+use crate::run::{RunError, carry_out};
 use crate::workload::Workload;
 
 pub(crate) use figures::Figures;
@@ -164,12 +165,24 @@ impl Servers {
         address.connect_with_connector(connector).await.map_err(connecting)
     }
 
-    async fn channels(&self, count: usize) -> Result<Vec<Channel>, ScenarioError> {
-        let mut channels = Vec::with_capacity(count);
-        for number in 0..count {
+    /// A channel for each of `streams`, which are spread over `connections` as evenly as they go.
+    async fn channels(&self, connections: usize, streams: usize) -> Result<Vec<Channel>, ScenarioError> {
+        let mut channels = Vec::with_capacity(connections);
+        for number in 0..connections.min(streams) {
             channels.push(self.channel(number).await?);
         }
-        Ok(channels)
+        Ok(channels.into_iter().cycle().take(streams).collect())
+    }
+
+    /// Writes each of the load generator's first `keys` once.
+    async fn fill(&self, keys: u64, value_size: usize) -> Result<(), ScenarioError> {
+        let mut plan = self.plan(Workload::Load, 64, keys)?;
+        plan.args.value_size = value_size;
+        let filled = carry_out(plan).await?.stats.operations();
+        if filled < keys {
+            return Err(ScenarioError::Wrong(format!("only {filled} keys were written")));
+        }
+        Ok(())
     }
 
     /// The servers' processes, watched from now on.
@@ -209,9 +222,9 @@ fn at_least_one(values: &[(&str, u64)]) -> Result<(), ScenarioError> {
     }
 }
 
-/// Which connection the stream `number` of `streams` is on: as even as they go.
-fn connection_of(number: usize, connections: usize) -> usize {
-    number.checked_rem(connections).unwrap_or_default()
+/// Asks for all keys of the load generator: they begin with `b`.
+fn all_keys() -> pb::RangeRequest {
+    pb::RangeRequest { key: "b".into(), range_end: "c".into(), ..Default::default() }
 }
 
 #[cfg(test)]

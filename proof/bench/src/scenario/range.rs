@@ -2,21 +2,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Code;
+use tonic::{Code, Status};
 
-use super::{Figures, ScenarioError, Servers, at_least_one};
+use super::{Figures, ScenarioError, Servers, all_keys, at_least_one, refused};
 use crate::plan::seconds;
 use crate::process;
-use crate::run::carry_out;
-use crate::workload::Workload;
-
-/// All keys of the load generator: they begin with `b`.
-const FROM: &[u8] = b"b";
-const TO: &[u8] = b"c";
 
 /// Options of `range-stream`.
 #[derive(Debug, Clone, clap::Args)]
@@ -71,15 +64,7 @@ impl Stream {
     pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
         at_least_one(&[("--keys", self.keys), ("--rounds", self.rounds as u64)])?;
         if !self.no_fill {
-            let mut plan = self.servers.plan(Workload::Load, 64, self.keys)?;
-            plan.args.value_size = self.value_size;
-            let filled = carry_out(plan).await?;
-            if filled.stats.operations() < self.keys {
-                return Err(ScenarioError::Wrong(format!(
-                    "only {} keys were written",
-                    filled.stats.operations()
-                )));
-            }
+            self.servers.fill(self.keys, self.value_size).await?;
         }
         let channel = self.servers.channel(0).await?;
         let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
@@ -95,10 +80,8 @@ impl Stream {
             let read = timeout(self.servers.patience, self.read(&mut client)).await;
             let read = read.map_err(|_| ScenarioError::TooLate("for the keys"))??;
             if read.keys != self.keys {
-                return Err(ScenarioError::Wrong(format!(
-                    "{} keys came instead of {}",
-                    read.keys, self.keys
-                )));
+                let message = format!("{} keys came instead of {}", read.keys, self.keys);
+                return Err(ScenarioError::Wrong(message));
             }
             if let Some(pid) = pid {
                 let peak = process::peak(pid).ok_or(ScenarioError::Memory(pid))?;
@@ -118,24 +101,19 @@ impl Stream {
         figures.add("messages", last.messages);
         figures.add_times("first_message", first);
         figures.add_times("whole", whole);
-        peaks.sort_unstable();
         grown.sort_unstable();
         if let (Some(median), Some(most)) = (grown.get(grown.len() / 2), grown.last()) {
             figures.add("resident_bytes_grown_median", *median);
             figures.add("resident_bytes_grown_max", *most);
         }
-        if let Some(peak) = peaks.last() {
+        if let Some(peak) = peaks.iter().max() {
             figures.add("resident_bytes_peak", *peak);
         }
         Ok(figures)
     }
 
     async fn read(&self, client: &mut KvClient<tonic::transport::Channel>) -> Result<Read, ScenarioError> {
-        let request = pb::RangeRequest {
-            key: Bytes::from_static(FROM),
-            range_end: Bytes::from_static(TO),
-            ..Default::default()
-        };
+        let request = all_keys();
         let mut read = Read::default();
         let began = Instant::now();
         if self.unary {
@@ -143,22 +121,17 @@ impl Stream {
             read.take(began, &answer);
             return Ok(read);
         }
-        let mut answers = match client.range_stream(request).await {
-            Ok(answers) => answers.into_inner(),
-            Err(status) if status.code() == Code::Unimplemented => {
-                return Err(super::refused("the server has no RangeStream; ask it with --unary"));
+        let failed = |status: Status| {
+            if status.code() == Code::Unimplemented {
+                refused("the server has no RangeStream; ask it with --unary")
+            } else {
+                status.into()
             }
-            Err(status) => return Err(status.into()),
         };
-        loop {
-            match answers.message().await {
-                Ok(Some(answer)) => read.take(began, &answer.range_response.unwrap_or_default()),
-                Ok(None) => return Ok(read),
-                Err(status) if status.code() == Code::Unimplemented => {
-                    return Err(super::refused("the server has no RangeStream; ask it with --unary"));
-                }
-                Err(status) => return Err(status.into()),
-            }
+        let mut answers = client.range_stream(request).await.map_err(failed)?.into_inner();
+        while let Some(answer) = answers.message().await.map_err(failed)? {
+            read.take(began, &answer.range_response.unwrap_or_default());
         }
+        Ok(read)
     }
 }

@@ -15,10 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::{Figures, ScenarioError, Servers, at_least_one, connection_of};
+use super::{Figures, ScenarioError, Servers, at_least_one};
 use crate::plan::seconds;
 use crate::process::Watched;
 use crate::run::share;
+use crate::stats::nanos;
 
 /// Streams that share a connection unless the options say otherwise.
 const STREAMS_PER_CONNECTION: usize = 100;
@@ -101,15 +102,9 @@ impl Watchers {
             let mut answers = client.watch(ReceiverStream::new(queue)).await?.into_inner();
             let mut left = count;
             while left > 0 {
-                let answer = answers.message().await?.ok_or_else(ended)?;
-                if answer.canceled {
-                    return Err(cancelled(&answer));
-                }
-                if answer.created {
-                    left = left.saturating_sub(1);
-                }
+                left -= usize::from(next_response(&mut answers).await?.created);
             }
-            Ok(answers)
+            Ok::<_, ScenarioError>(answers)
         };
         let answers = timeout(patience, created)
             .await
@@ -121,10 +116,7 @@ impl Watchers {
     /// The next answer with events.
     async fn next(&mut self) -> Result<pb::WatchResponse, ScenarioError> {
         loop {
-            let answer = self.answers.message().await?.ok_or_else(ended)?;
-            if answer.canceled {
-                return Err(cancelled(&answer));
-            }
+            let answer = next_response(&mut self.answers).await?;
             if !answer.events.is_empty() {
                 return Ok(answer);
             }
@@ -136,8 +128,16 @@ fn ended() -> ScenarioError {
     ScenarioError::Wrong("a stream of watches ended".to_owned())
 }
 
-fn cancelled(answer: &pb::WatchResponse) -> ScenarioError {
-    ScenarioError::Wrong(format!("watcher {} was cancelled: {}", answer.watch_id, answer.cancel_reason))
+/// The next message of a stream on which no watcher may be cancelled.
+async fn next_response(
+    answers: &mut Streaming<pb::WatchResponse>,
+) -> Result<pb::WatchResponse, ScenarioError> {
+    let answer = answers.message().await?.ok_or_else(ended)?;
+    if answer.canceled {
+        let message = format!("watcher {} was cancelled: {}", answer.watch_id, answer.cancel_reason);
+        return Err(ScenarioError::Wrong(message));
+    }
+    Ok(answer)
 }
 
 /// How far the round is that all streams wait for.
@@ -160,7 +160,7 @@ impl Round {
     }
 
     fn deliver(&self) {
-        let at = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let at = nanos(self.began.elapsed());
         self.first.fetch_min(at, Relaxed);
         self.last.fetch_max(at, Relaxed);
         if self.delivered.fetch_add(1, SeqCst).saturating_add(1) == self.watchers {
@@ -183,7 +183,7 @@ impl Fanout {
         at_least_one(&[("--watchers", self.watchers as u64), ("--streams", streams as u64)])?;
         at_least_one(&[("--rounds", self.rounds)])?;
         let connections = connections(self.connections, streams)?;
-        let channels = self.servers.channels(connections).await?;
+        let channels = self.servers.channels(connections, streams).await?;
         let round = Arc::new(Round {
             began: Instant::now(),
             watchers: self.watchers,
@@ -195,10 +195,9 @@ impl Fanout {
         let mut putter = self.servers.connection(0).await?;
         let mut processes = self.servers.processes()?;
         let mut readers: JoinSet<Result<(), ScenarioError>> = JoinSet::new();
-        for number in 0..streams {
-            let channel = channels.get(connection_of(number, connections)).ok_or(ScenarioError::TaskLost)?;
+        for (number, channel) in channels.into_iter().enumerate() {
             let keys = std::iter::repeat_n(Bytes::from_static(KEY), share(self.watchers, streams, number));
-            let watchers = Watchers::open(channel.clone(), keys, self.servers.patience).await?;
+            let watchers = Watchers::open(channel, keys, self.servers.patience).await?;
             readers.spawn(read_rounds(watchers, Arc::clone(&round)));
         }
         processes.iter_mut().for_each(Watched::rebase);
@@ -275,15 +274,14 @@ impl Idle {
         let streams = self.streams.min(self.watchers);
         at_least_one(&[("--watchers", self.watchers as u64), ("--streams", streams as u64)])?;
         let connections = connections(self.connections, streams)?;
-        let channels = self.servers.channels(connections).await?;
+        let channels = self.servers.channels(connections, streams).await?;
         let mut putter = self.servers.connection(0).await?;
         let mut processes = self.servers.processes()?;
         let began = Instant::now();
         let mut open = Vec::with_capacity(streams);
-        for number in 0..streams {
-            let channel = channels.get(connection_of(number, connections)).ok_or(ScenarioError::TaskLost)?;
+        for (number, channel) in channels.into_iter().enumerate() {
             let keys = (0..share(self.watchers, streams, number)).map(move |at| idle_key(number, at));
-            open.push(Watchers::open(channel.clone(), keys, self.servers.patience).await?);
+            open.push(Watchers::open(channel, keys, self.servers.patience).await?);
         }
         let creating = began.elapsed();
         sleep(self.settle / 2).await;
