@@ -154,15 +154,15 @@ fn describe(file: &str) -> Outcome {
 
 /// The part of etcd's answer to a range that is needed here.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Answer {
+struct RangeResponse {
     #[prost(message, optional, tag = "1")]
-    header: Option<AnswerHeader>,
+    header: Option<ResponseHeader>,
     #[prost(message, repeated, tag = "2")]
     kvs: Vec<KeyValue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct AnswerHeader {
+struct ResponseHeader {
     #[prost(int64, tag = "3")]
     revision: i64,
 }
@@ -171,9 +171,9 @@ fn compare(file: &str, answer: &str, at: Option<i64>) -> Outcome {
     let reader = Reader::open(File::open(file)?)?;
     // etcdctl ends its output with a newline that is no part of the message.
     let mut bytes = fs::read(answer)?;
-    let answer = Answer::decode(bytes.as_slice()).or_else(|_| {
+    let answer = RangeResponse::decode(bytes.as_slice()).or_else(|_| {
         bytes.pop();
-        Answer::decode(bytes.as_slice())
+        RangeResponse::decode(bytes.as_slice())
     })?;
     let told = answer.header.map_or(0, |header| header.revision);
     let revision = reader.revision()?;

@@ -21,7 +21,7 @@ mod tests;
 mod tree;
 mod writer;
 
-pub use reader::{Info, Keys, Leases, Members, ReadError, Reader};
+pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };

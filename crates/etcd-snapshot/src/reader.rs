@@ -3,13 +3,14 @@
 //! The file is checked once for being whole, when it is opened; its content is read as it
 //! is asked for, and an error ends the iterator that met it.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
 use prost::Message;
 
-use crate::cursor::{Database, Record, Root, Walk};
+use crate::cursor::{Database, Record, Root};
 use crate::page::{LARGEST_PAGE, META_BYTES, Meta, SMALLEST_PAGE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, CLUSTER_BUCKET, CLUSTER_VERSION,
@@ -53,7 +54,7 @@ pub enum ReadError {
 }
 
 /// The facts in a snapshot besides keys, leases and members.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Info {
     /// The Raft index up to which entries are applied.
     pub applied_index: u64,
@@ -69,19 +70,21 @@ pub struct Info {
     pub auth_enabled: bool,
 }
 
-/// The buckets that are read, where the database has them.
-#[derive(Debug, Default)]
-struct Buckets {
-    keys: Option<Root>,
-    leases: Option<Root>,
-    members: Option<Root>,
-    meta: Option<Root>,
-    cluster: Option<Root>,
-    auth: Option<Root>,
-    users: Option<Root>,
-    roles: Option<Root>,
-    alarms: Option<Root>,
-}
+/// The buckets that are read.
+const READ_BUCKETS: [&str; 9] = [
+    KEY_BUCKET,
+    LEASE_BUCKET,
+    MEMBERS_BUCKET,
+    META_BUCKET,
+    CLUSTER_BUCKET,
+    AUTH_BUCKET,
+    USERS_BUCKET,
+    ROLES_BUCKET,
+    ALARM_BUCKET,
+];
+
+/// Those of them that the database has, by name.
+type Buckets = BTreeMap<&'static str, Root>;
 
 /// An open snapshot.
 #[derive(Debug)]
@@ -138,7 +141,7 @@ impl Reader {
     /// # Errors
     /// `Damaged`, `Undecodable` and `Io`.
     pub fn revision(&self) -> Result<i64, ReadError> {
-        let last = self.buckets.keys.as_ref().map(|root| self.database.last(root)).transpose()?.flatten();
+        let last = self.buckets.get(KEY_BUCKET).map(|root| self.database.last(root)).transpose()?.flatten();
         let last = last.map(|last| revision(&last, &last.key)).transpose()?;
         let last = last.map_or(0, |(revision, _)| revision.main);
         Ok(last.max(self.info.compact_revision.unwrap_or_default()).max(1))
@@ -149,18 +152,20 @@ impl Reader {
     /// Events below the compact revision tell what was live there, not all that
     /// happened: such a put may be superseded or deleted by any event that follows.
     /// Keys and values share the memory of the page that holds them.
-    pub fn keys(&self) -> Keys<'_> {
-        Keys(self.walk(self.buckets.keys.as_ref()))
+    pub fn keys(&self) -> impl Iterator<Item = Result<(Revision, Event), ReadError>> {
+        self.decoded(KEY_BUCKET, event).filter_map(Result::transpose)
     }
 
     /// All leases, by ascending id.
-    pub fn leases(&self) -> Leases<'_> {
-        Leases(self.walk(self.buckets.leases.as_ref()))
+    pub fn leases(&self) -> impl Iterator<Item = Result<Lease, ReadError>> {
+        self.decoded(LEASE_BUCKET, |record| decode("lease", record))
     }
 
     /// The members, in the order of the bytes of their ids in hexadecimal.
-    pub fn members(&self) -> Members<'_> {
-        Members(self.walk(self.buckets.members.as_ref()))
+    pub fn members(&self) -> impl Iterator<Item = Result<Member, ReadError>> {
+        self.decoded(MEMBERS_BUCKET, |record| {
+            serde_json::from_slice(&record.value).map_err(|_| undecodable("member", record))
+        })
     }
 
     /// All users and roles, by name; they are few.
@@ -169,21 +174,15 @@ impl Reader {
     /// `Damaged`, `Undecodable` and `Io`.
     pub fn auth(&self) -> Result<Auth, ReadError> {
         let mut revision = 0;
-        for record in self.records(self.buckets.auth.as_ref()) {
+        for record in self.decoded(AUTH_BUCKET, |record| Ok(record.clone())) {
             let record = record?;
             if record.key == AUTH_REVISION.as_bytes() {
                 revision = number(&record)?;
             }
         }
-        let users = self.records(self.buckets.users.as_ref()).map(|record| decode("user", &record?));
-        let roles = self.records(self.buckets.roles.as_ref()).map(|record| decode("role", &record?));
-        let enabled = self.info.auth_enabled;
-        Ok(Auth {
-            enabled,
-            revision,
-            users: users.collect::<Result<_, _>>()?,
-            roles: roles.collect::<Result<_, _>>()?,
-        })
+        let users = self.decoded(USERS_BUCKET, |record| decode("user", record)).collect::<Result<_, _>>()?;
+        let roles = self.decoded(ROLES_BUCKET, |record| decode("role", record)).collect::<Result<_, _>>()?;
+        Ok(Auth { enabled: self.info.auth_enabled, revision, users, roles })
     }
 
     /// The alarms that are raised.
@@ -191,20 +190,22 @@ impl Reader {
     /// # Errors
     /// `Damaged`, `Undecodable` and `Io`.
     pub fn alarms(&self) -> Result<Vec<Alarm>, ReadError> {
-        let alarm = |record: Record| Alarm::decode(&*record.key).map_err(|_| undecodable("alarm", &record));
-        self.records(self.buckets.alarms.as_ref()).map(|record| alarm(record?)).collect()
+        let alarm = |record: &Record| Alarm::decode(&*record.key).map_err(|_| undecodable("alarm", record));
+        self.decoded(ALARM_BUCKET, alarm).collect()
     }
 
-    fn records<'a>(&'a self, root: Option<&'a Root>) -> impl Iterator<Item = Result<Record, ReadError>> {
-        let mut walk = self.walk(root);
+    /// The records of a bucket that may be absent, up to the first error. Buckets within it are passed over.
+    fn decoded<T>(
+        &self,
+        bucket: &'static str,
+        decode: fn(&Record) -> Result<T, ReadError>,
+    ) -> impl Iterator<Item = Result<T, ReadError>> {
+        let mut walk = self.buckets.get(bucket).map(|root| self.database.walk(root));
         std::iter::from_fn(move || {
-            let record = next_record(&mut walk)?;
-            Some(end_at_error(&mut walk, record))
+            let record =
+                walk.as_mut()?.find(|record| !record.as_ref().is_ok_and(|record| record.is_bucket))?;
+            Some(record.and_then(|record| decode(&record)).inspect_err(|_| walk = None))
         })
-    }
-
-    fn walk<'a>(&'a self, root: Option<&'a Root>) -> Option<Walk<'a>> {
-        root.map(|root| self.database.walk(root))
     }
 }
 
@@ -236,37 +237,21 @@ fn buckets_of(database: &Database, root: u64) -> Result<Buckets, ReadError> {
     let root = Root::Page(root);
     for record in database.walk(&root) {
         let record = record?;
-        let place = match str::from_utf8(&record.key) {
-            Ok(KEY_BUCKET) => &mut buckets.keys,
-            Ok(LEASE_BUCKET) => &mut buckets.leases,
-            Ok(MEMBERS_BUCKET) => &mut buckets.members,
-            Ok(META_BUCKET) => &mut buckets.meta,
-            Ok(CLUSTER_BUCKET) => &mut buckets.cluster,
-            Ok(AUTH_BUCKET) => &mut buckets.auth,
-            Ok(USERS_BUCKET) => &mut buckets.users,
-            Ok(ROLES_BUCKET) => &mut buckets.roles,
-            Ok(ALARM_BUCKET) => &mut buckets.alarms,
-            _ => continue,
+        let Some(name) = READ_BUCKETS.into_iter().find(|name| record.key == name.as_bytes()) else {
+            continue;
         };
         let bucket = Root::decode(&record.value).filter(|_| record.is_bucket);
-        *place = Some(bucket.ok_or(undecodable("bucket", &record))?);
+        buckets.insert(name, bucket.ok_or(undecodable("bucket", &record))?);
     }
-    if buckets.keys.is_none() || buckets.meta.is_none() {
+    if !buckets.contains_key(KEY_BUCKET) || !buckets.contains_key(META_BUCKET) {
         return Err(ReadError::NotEtcd("the database has no bucket of keys, or none about itself"));
     }
     Ok(buckets)
 }
 
 fn info_of(database: &Database, buckets: &Buckets) -> Result<Info, ReadError> {
-    let mut info = Info {
-        applied_index: 0,
-        term: 0,
-        compact_revision: None,
-        cluster_version: None,
-        storage_version: None,
-        auth_enabled: false,
-    };
-    for root in [&buckets.meta, &buckets.cluster, &buckets.auth].into_iter().flatten() {
+    let mut info = Info::default();
+    for root in [META_BUCKET, CLUSTER_BUCKET, AUTH_BUCKET].into_iter().filter_map(|name| buckets.get(name)) {
         for record in database.walk(root) {
             let record = record?;
             match str::from_utf8(&record.key) {
@@ -308,75 +293,14 @@ fn decode<T: Message + Default>(what: &'static str, record: &Record) -> Result<T
     T::decode(record.value.clone()).map_err(|_| undecodable(what, record))
 }
 
-/// The next record of a bucket that may be absent; buckets within it are passed over.
-fn next_record(walk: &mut Option<Walk<'_>>) -> Option<Result<Record, ReadError>> {
-    walk.as_mut()?.find(|record| record.as_ref().map_or(true, |record| !record.is_bucket))
-}
-
-/// Ends an iterator at its first error.
-fn end_at_error<T>(walk: &mut Option<Walk<'_>>, item: Result<T, ReadError>) -> Result<T, ReadError> {
-    if item.is_err() {
-        *walk = None;
-    }
-    item
-}
-
-/// Iterates over the events of a [`Reader`].
-#[derive(Debug)]
-pub struct Keys<'a>(Option<Walk<'a>>);
-
-fn event(record: &Record) -> Result<(Revision, Option<Event>), ReadError> {
+fn event(record: &Record) -> Result<Option<(Revision, Event)>, ReadError> {
     let (revision, is_tombstone) = revision(record, &record.key)?;
     let put: KeyValue = decode("key", record)?;
-    // A restore that raises the revision leaves a record of it without a key.
-    let event = match (put.key.is_empty(), is_tombstone) {
-        (true, false) => None,
-        (true, true) => return Err(undecodable("deletion", record)),
-        (false, false) => Some(Event::Put(put)),
-        (false, true) => Some(Event::Delete { key: put.key }),
-    };
-    Ok((revision, event))
-}
-
-impl Iterator for Keys<'_> {
-    type Item = Result<(Revision, Event), ReadError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let item = next_record(&mut self.0)?.and_then(|record| event(&record));
-            match end_at_error(&mut self.0, item) {
-                Ok((revision, Some(event))) => return Some(Ok((revision, event))),
-                Ok((_, None)) => {}
-                Err(error) => return Some(Err(error)),
-            }
-        }
-    }
-}
-
-/// Iterates over the leases of a [`Reader`].
-#[derive(Debug)]
-pub struct Leases<'a>(Option<Walk<'a>>);
-
-impl Iterator for Leases<'_> {
-    type Item = Result<Lease, ReadError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let item = next_record(&mut self.0)?.and_then(|record| decode("lease", &record));
-        Some(end_at_error(&mut self.0, item))
-    }
-}
-
-/// Iterates over the members of a [`Reader`].
-#[derive(Debug)]
-pub struct Members<'a>(Option<Walk<'a>>);
-
-impl Iterator for Members<'_> {
-    type Item = Result<Member, ReadError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let item = next_record(&mut self.0)?.and_then(|record| {
-            serde_json::from_slice(&record.value).map_err(|_| undecodable("member", &record))
-        });
-        Some(end_at_error(&mut self.0, item))
+    match (put.key.is_empty(), is_tombstone) {
+        // A restore that raises the revision leaves a record of it without a key.
+        (true, false) => Ok(None),
+        (true, true) => Err(undecodable("deletion", record)),
+        (false, false) => Ok(Some((revision, Event::Put(put)))),
+        (false, true) => Ok(Some((revision, Event::Delete { key: put.key }))),
     }
 }

@@ -131,17 +131,13 @@ impl Level {
 }
 
 /// The pages of one bucket that are not yet written, from the leaf upwards.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Tree {
     leaf: Level,
     branches: Vec<Level>,
 }
 
 impl Tree {
-    pub(crate) fn new() -> Self {
-        Self { leaf: Level::default(), branches: Vec::new() }
-    }
-
     /// Appends a record; `flags` mark a bucket. The caller keeps keys ascending.
     pub(crate) fn push(&mut self, pages: &mut Pages, key: &[u8], value: &[u8], flags: u32) -> io::Result<()> {
         if !self.leaf.elements.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
@@ -221,7 +217,7 @@ mod tests {
     /// Builds a tree of records with keys of one size; its pages and where it starts.
     fn built(records: u32, key_bytes: usize, value_bytes: usize) -> (Vec<u8>, u64) {
         let mut pages = Pages::new(tempfile::tempfile().unwrap(), 0);
-        let mut tree = Tree::new();
+        let mut tree = Tree::default();
         for record in 0..records {
             let mut key = vec![0; key_bytes];
             key[..4].copy_from_slice(&record.to_be_bytes());

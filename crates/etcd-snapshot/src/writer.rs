@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
+use std::mem;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
@@ -112,8 +113,8 @@ impl Writer {
         Ok(Self {
             pages: Pages::new(file, FIRST_TREE_PAGE),
             info,
-            keys: Tree::new(),
-            leases: Tree::new(),
+            keys: Tree::default(),
+            leases: Tree::default(),
             last_revision: None,
             last_lease: None,
             auth: Auth::default(),
@@ -204,34 +205,15 @@ impl Writer {
     /// # Errors
     /// `Io`, after which the file is of no use.
     pub fn finish(self) -> Result<Sealed, WriteError> {
-        let Self { mut pages, info, keys, leases, auth, alarms, .. } = self;
-        let mut keys = Some(keys);
-        let mut leases = Some(leases);
-        let mut root = Tree::new();
+        let Self { mut pages, info, mut keys, mut leases, auth, alarms, .. } = self;
+        let mut root = Tree::default();
         for name in BUCKETS {
             let tree = match name {
-                KEY_BUCKET => keys.take(),
-                LEASE_BUCKET => leases.take(),
-                MEMBERS_BUCKET => Some(members(&mut pages, &info)?),
-                META_BUCKET => Some(meta(&mut pages, &info)?),
-                CLUSTER_BUCKET => Some(cluster(&mut pages, &info)?),
-                ALARM_BUCKET => {
-                    // All that is to be said of an alarm is its key.
-                    let records = alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new()));
-                    Some(small_bucket(&mut pages, records.collect())?)
-                }
-                AUTH_BUCKET => Some(small_bucket(&mut pages, about(&auth))?),
-                USERS_BUCKET => {
-                    let records = auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec()));
-                    Some(small_bucket(&mut pages, records.collect())?)
-                }
-                ROLES_BUCKET => {
-                    let records = auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec()));
-                    Some(small_bucket(&mut pages, records.collect())?)
-                }
-                _ => None,
+                KEY_BUCKET => mem::take(&mut keys),
+                LEASE_BUCKET => mem::take(&mut leases),
+                _ => small_bucket(&mut pages, records_of(name, &info, &auth, &alarms))?,
             };
-            let record = tree.unwrap_or_else(Tree::new).finish_bucket(&mut pages)?;
+            let record = tree.finish_bucket(&mut pages)?;
             root.push(&mut pages, name.as_bytes(), &record, BUCKET_FLAG)?;
         }
         let root = root.finish(&mut pages)?;
@@ -286,10 +268,8 @@ fn check_info(info: &SnapshotInfo) -> Result<(), WriteError> {
     if info.compact_revision.is_some_and(|revision| revision <= 0) {
         return Err(invalid("compact revision", "it is not above 0"));
     }
-    let mut ids: Vec<u64> = info.members.iter().map(|member| member.id).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    if ids.len() < info.members.len() || ids.first() == Some(&0) {
+    let ids: BTreeSet<u64> = info.members.iter().map(|member| member.id).collect();
+    if ids.len() < info.members.len() || ids.contains(&0) {
         return Err(invalid("members", "ids are not distinct and above 0"));
     }
     Ok(())
@@ -327,24 +307,36 @@ fn json(value: &impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("numbers, strings and lists have a JSON form")
 }
 
-fn small_bucket(pages: &mut Pages, mut records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<Tree> {
+/// Keys with their values.
+type Records = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// All that is in one of the buckets that are small enough for memory.
+fn records_of(bucket: &str, info: &SnapshotInfo, auth: &Auth, alarms: &[Alarm]) -> Records {
+    match bucket {
+        MEMBERS_BUCKET => info.members.iter().map(|it| (format!("{:x}", it.id).into(), json(it))).collect(),
+        META_BUCKET => meta(info),
+        CLUSTER_BUCKET => {
+            info.cluster_version.iter().map(|it| (CLUSTER_VERSION.into(), it.clone().into())).collect()
+        }
+        // All that is to be said of an alarm is its key.
+        ALARM_BUCKET => alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect(),
+        AUTH_BUCKET if auth.revision > 0 => vec![
+            (AUTH_ENABLED.into(), vec![u8::from(auth.enabled)]),
+            (AUTH_REVISION.into(), auth.revision.to_be_bytes().into()),
+        ],
+        USERS_BUCKET => auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec())).collect(),
+        ROLES_BUCKET => auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn small_bucket(pages: &mut Pages, mut records: Records) -> io::Result<Tree> {
     records.sort();
-    let mut tree = Tree::new();
+    let mut tree = Tree::default();
     for (key, value) in records {
         tree.push(pages, &key, &value, 0)?;
     }
     Ok(tree)
-}
-
-/// The records of whether users count, and of how often they were changed.
-fn about(auth: &Auth) -> Vec<(Vec<u8>, Vec<u8>)> {
-    if auth.revision == 0 {
-        return Vec::new();
-    }
-    vec![
-        (AUTH_ENABLED.into(), vec![u8::from(auth.enabled)]),
-        (AUTH_REVISION.into(), auth.revision.to_be_bytes().into()),
-    ]
 }
 
 fn distinct<'a>(what: &'static str, names: impl Iterator<Item = &'a Bytes>) -> Result<(), WriteError> {
@@ -357,26 +349,10 @@ fn distinct<'a>(what: &'static str, names: impl Iterator<Item = &'a Bytes>) -> R
     Ok(())
 }
 
-fn members(pages: &mut Pages, info: &SnapshotInfo) -> io::Result<Tree> {
-    let records = info.members.iter().map(|member| (format!("{:x}", member.id).into(), json(member)));
-    small_bucket(pages, records.collect())
-}
-
-fn cluster(pages: &mut Pages, info: &SnapshotInfo) -> io::Result<Tree> {
-    let version = info.cluster_version.iter();
-    small_bucket(pages, version.map(|version| (CLUSTER_VERSION.into(), version.clone().into())).collect())
-}
-
-fn meta(pages: &mut Pages, info: &SnapshotInfo) -> io::Result<Tree> {
+fn meta(info: &SnapshotInfo) -> Records {
     let ids = |learners: bool| {
-        let mut ids: Vec<u64> = info
-            .members
-            .iter()
-            .filter(|member| member.is_learner == learners)
-            .map(|member| member.id)
-            .collect();
-        ids.sort_unstable();
-        ids
+        let members = info.members.iter().filter(|member| member.is_learner == learners);
+        Vec::from_iter(members.map(|member| member.id).collect::<BTreeSet<_>>())
     };
     let votes = ConfState { voters: ids(false), learners: ids(true), auto_leave: false };
     let mut records = vec![
@@ -389,5 +365,5 @@ fn meta(pages: &mut Pages, info: &SnapshotInfo) -> io::Result<Tree> {
         records.push((SCHEDULED_COMPACTION.into(), key.clone()));
         records.push((FINISHED_COMPACTION.into(), key));
     }
-    small_bucket(pages, records)
+    records
 }

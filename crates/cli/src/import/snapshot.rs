@@ -12,7 +12,7 @@ use std::fs::File;
 use std::path::Path;
 
 use kvorum_client::{Client, ListOptions, Range};
-use kvorum_etcd_snapshot::{Event, Keys, ReadError, Reader, Revision};
+use kvorum_etcd_snapshot::{Event, ReadError, Reader, Revision};
 use serde_json::json;
 
 use super::{Record, Source, access, run, summary};
@@ -106,8 +106,8 @@ fn live_keys(reader: &Reader) -> Result<Live, ReadError> {
     Ok(live)
 }
 
-struct SnapshotSource<'a> {
-    keys: Keys<'a>,
+struct SnapshotSource<'a, K> {
+    keys: K,
     live: Live,
     /// Of the last key that was given out.
     number: u64,
@@ -115,7 +115,7 @@ struct SnapshotSource<'a> {
     path: &'a Path,
 }
 
-impl Source for SnapshotSource<'_> {
+impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for SnapshotSource<'_, K> {
     const UNIT: &'static str = "key";
 
     fn next(&mut self, _: &mut Io<'_>) -> Result<Option<Record>, Failure> {
