@@ -8,7 +8,7 @@ use rustls::{AlertDescription, CertificateError, Error};
 use crate::tls::Settings;
 
 /// Why somebody who connected was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// It speaks plain text where TLS is spoken.
     PlainText,
@@ -49,28 +49,6 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// All of them.
-    pub const ALL: [Self; 18] = [
-        Self::PlainText,
-        Self::NoCertificate,
-        Self::UnknownAuthority,
-        Self::Expired,
-        Self::Revoked,
-        Self::Name,
-        Self::Purpose,
-        Self::Unreadable,
-        Self::List,
-        Self::OwnExpired,
-        Self::OwnAuthority,
-        Self::Distrust,
-        Self::Version,
-        Self::Protocol,
-        Self::Silence,
-        Self::Crowd,
-        Self::Left,
-        Self::Broken,
-    ];
-
     /// Its name in figures.
     pub fn name(self) -> &'static str {
         match self {

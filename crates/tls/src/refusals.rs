@@ -3,9 +3,8 @@
 //! A client that is configured wrongly tries again and again. Its address is named once a minute, and
 //! no more addresses are remembered than fit a small table.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,22 +19,18 @@ const MOST: usize = 1_024;
 /// Counts those who were refused on all listeners, and names them in the log.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    counts: [AtomicU64; Cause::ALL.len()],
+    counts: Mutex<BTreeMap<Cause, u64>>,
     named: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl Refusals {
     /// How often somebody was refused, by cause; causes that there were not are left out.
     pub fn counts(&self) -> Vec<(Cause, u64)> {
-        let counts = Cause::ALL.iter().zip(&self.counts);
-        let counts = counts.map(|(cause, count)| (*cause, count.load(Ordering::Relaxed)));
-        counts.filter(|(_, count)| *count > 0).collect()
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone().into_iter().collect()
     }
 
     pub(crate) fn note(&self, listener: &str, remote: Option<IpAddr>, cause: Cause, why: &str) {
-        if let Some((_, count)) = Cause::ALL.iter().zip(&self.counts).find(|(known, _)| **known == cause) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(cause).or_default() += 1;
         let Some(remote) = remote else { return };
         // Nobody has to mend anything for nodes and clients that stop.
         if cause != Cause::Left && self.may_name(remote, Instant::now()) {
