@@ -40,24 +40,24 @@ pub struct Check {
     pub failure: Option<String>,
 }
 
-/// The place of a check in an archive, for the one who has claimed it.
+/// The name of a check in an archive, for the one who has claimed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CheckPlace {
+pub struct CheckId {
     /// The day, counted from 1970-01-01.
     day: u64,
     /// The attempt of that day, from 1.
     attempt: u32,
 }
 
-impl CheckPlace {
+impl CheckId {
     fn name(self) -> String {
         format!("{:06}-{:02}", self.day, self.attempt)
     }
 
     fn of_name(name: &str) -> Option<Self> {
         let (day, attempt) = name.split_once('-')?;
-        let place = Self { day: day.parse().ok()?, attempt: attempt.parse().ok()? };
-        (place.name() == name).then_some(place)
+        let id = Self { day: day.parse().ok()?, attempt: attempt.parse().ok()? };
+        (id.name() == name).then_some(id)
     }
 
     pub(crate) fn day(self) -> u64 {
@@ -72,9 +72,9 @@ impl Archive {
     ///
     /// # Errors
     /// When the target can't be read or written.
-    pub async fn claim_check(&self, day: u64, claim: &Check) -> Result<Option<CheckPlace>, ArchiveError> {
-        let last = self.checks().await?.into_iter().rfind(|(place, _)| place.day == day);
-        let mut place = CheckPlace { day, attempt: 1 };
+    pub async fn claim_check(&self, day: u64, claim: &Check) -> Result<Option<CheckId>, ArchiveError> {
+        let last = self.checks().await?.into_iter().rfind(|(id, _)| id.day == day);
+        let mut id = CheckId { day, attempt: 1 };
         if let Some((last, _)) = last {
             let check = self.read_check(last).await?;
             let is_done = check.ended_ms.is_some() && check.failure.is_none();
@@ -85,21 +85,21 @@ impl Archive {
             {
                 return Ok(None);
             }
-            place.attempt = last.attempt + 1;
+            id.attempt = last.attempt + 1;
         }
-        let name = self.check_name(place);
+        let name = self.check_name(id);
         let is_new = self.objects.create(&name, self.objects.sealed(&name, written(claim))).await?;
         // The answer may have been lost on the way, and the object written once more.
-        let is_ours = is_new || self.read_check(place).await.is_ok_and(|found| found == *claim);
-        Ok(is_ours.then_some(place))
+        let is_ours = is_new || self.read_check(id).await.is_ok_and(|found| found == *claim);
+        Ok(is_ours.then_some(id))
     }
 
     /// Stores the outcome of a check that was claimed.
     ///
     /// # Errors
     /// When the target can't be written.
-    pub async fn report_check(&self, place: &CheckPlace, check: &Check) -> Result<(), ArchiveError> {
-        let name = self.check_name(*place);
+    pub async fn report_check(&self, id: &CheckId, check: &Check) -> Result<(), ArchiveError> {
+        let name = self.check_name(*id);
         self.objects.replace(&name, self.objects.sealed(&name, written(check))).await
     }
 
@@ -110,8 +110,8 @@ impl Archive {
     /// When the target can't be read.
     pub async fn last_check(&self) -> Result<Option<Check>, ArchiveError> {
         let now_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-        for (place, _) in self.checks().await?.into_iter().rev() {
-            let check = self.read_check(place).await?;
+        for (id, _) in self.checks().await?.into_iter().rev() {
+            let check = self.read_check(id).await?;
             if check.ended_ms.is_some_and(|ended_ms| ended_ms <= now_ms.saturating_add(CLOCK_DIFFERENCE_MS)) {
                 return Ok(Some(check));
             }
@@ -120,26 +120,26 @@ impl Archive {
     }
 
     /// All checks and their sizes, in order.
-    pub(crate) async fn checks(&self) -> Result<Vec<(CheckPlace, u64)>, ArchiveError> {
+    pub(crate) async fn checks(&self) -> Result<Vec<(CheckId, u64)>, ArchiveError> {
         let mut listing = self.objects.list(&self.folder("check"), None);
         let mut checks = Vec::new();
         while let Some((name, bytes)) = listing.next().await? {
-            checks.extend(CheckPlace::of_name(&name).map(|place| (place, bytes)));
+            checks.extend(CheckId::of_name(&name).map(|id| (id, bytes)));
         }
         checks.sort_unstable();
         Ok(checks)
     }
 
-    async fn read_check(&self, place: CheckPlace) -> Result<Check, ArchiveError> {
-        let name = self.check_name(place);
+    async fn read_check(&self, id: CheckId) -> Result<Check, ArchiveError> {
+        let name = self.check_name(id);
         let stored = self.objects.read(&name, MOST_CHECK_BYTES).await?;
         let content = self.objects.opened(&name, &stored, true)?;
         serde_json::from_slice(&content)
             .map_err(|_| self.objects.fault(&name, Fault::damaged("it is no test restore")))
     }
 
-    pub(crate) fn check_name(&self, place: CheckPlace) -> String {
-        format!("{}/check/{}", self.cluster_id(), place.name())
+    pub(crate) fn check_name(&self, id: CheckId) -> String {
+        format!("{}/check/{}", self.cluster_id(), id.name())
     }
 }
 

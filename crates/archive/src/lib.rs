@@ -44,7 +44,7 @@ mod tests;
 
 pub use archive::{Archive, End, PackedSegment};
 pub use base::{BaseReader, BaseWriter};
-pub use check::{Check, CheckPlace};
+pub use check::{Check, CheckId};
 pub use error::ArchiveError;
 pub use key::{Key, KeyError};
 pub use position::{Mark, Position, Stored};

@@ -244,8 +244,8 @@ impl Archive {
         let checks = self.checks().await?;
         let Some((newest, _)) = checks.last() else { return Ok(Pruned::default()) };
         let day = day.min(newest.day());
-        let needless = checks.iter().filter(|(place, _)| place.day() < day);
-        let needless: Vec<_> = needless.map(|(place, bytes)| (self.check_name(*place), *bytes)).collect();
+        let needless = checks.iter().filter(|(id, _)| id.day() < day);
+        let needless: Vec<_> = needless.map(|(id, bytes)| (self.check_name(*id), *bytes)).collect();
         self.objects.remove(&needless).await
     }
 }

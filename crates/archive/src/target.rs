@@ -26,8 +26,8 @@ pub struct Target {
     objects: Arc<Objects>,
 }
 
-/// The place that a text names.
-enum Place<'a> {
+/// The bucket or folder that a text names.
+enum Location<'a> {
     /// A bucket, and the folder in it.
     Bucket(&'a str, ObjectPath),
     Folder(PathBuf),
@@ -36,9 +36,9 @@ enum Place<'a> {
 impl Target {
     /// Whether a text names a bucket, or a folder that exists, and so no file.
     pub fn is_target(text: &str) -> bool {
-        match Place::parse(text) {
-            Ok(Place::Bucket(..)) => true,
-            Ok(Place::Folder(path)) => path.is_dir(),
+        match Location::parse(text) {
+            Ok(Location::Bucket(..)) => true,
+            Ok(Location::Folder(path)) => path.is_dir(),
             Err(_) => false,
         }
     }
@@ -54,12 +54,12 @@ impl Target {
     /// `Location` when the text names neither, or the place can't be used.
     pub fn open(location: &str, key: Option<Key>) -> Result<Self, ArchiveError> {
         let refused = |reason| ArchiveError::Location { location: location.to_owned(), reason };
-        let objects = match Place::parse(location).map_err(refused)? {
-            Place::Bucket(bucket, prefix) => {
+        let objects = match Location::parse(location).map_err(refused)? {
+            Location::Bucket(bucket, prefix) => {
                 let store = s3::open(AmazonS3Builder::from_env(), bucket).map_err(refused)?;
                 Objects::new(Box::new(store), prefix, location, None, key)
             }
-            Place::Folder(path) => {
+            Location::Folder(path) => {
                 let (store, path) = folder::open(&path).map_err(refused)?;
                 Objects::new(Box::new(store), ObjectPath::default(), location, Some(path), key)
             }
@@ -136,7 +136,7 @@ pub(crate) fn cluster_of(name: &str) -> &str {
     name.split_once('-').map_or(name, |(id, _)| id)
 }
 
-impl<'a> Place<'a> {
+impl<'a> Location<'a> {
     /// # Errors
     /// Why the text names none, and what to write.
     fn parse(text: &'a str) -> Result<Self, String> {

@@ -142,13 +142,13 @@ impl Reception for Stream {
 
 /// A 2xx answer.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     pub(crate) endpoint: String,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Reception for Answer {
+impl Reception for Reply {
     const WITHIN_LIMIT: bool = true;
 
     async fn receive(endpoint: &Endpoint, response: Response) -> Result<Self, reqwest::Error> {
@@ -157,7 +157,7 @@ impl Reception for Answer {
     }
 }
 
-impl Answer {
+impl Reply {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| strange(&self.endpoint, format!("undecodable answer: {error}")))
@@ -239,7 +239,7 @@ impl Trail {
 /// The end of a call that makes something so, when that may have been so before.
 pub(crate) enum Settled {
     /// It was carried out.
-    Done(Answer),
+    Done(Reply),
     /// It is so already, most likely by an attempt of this call whose answer was lost.
     Already {
         /// The cluster's words.
@@ -249,7 +249,7 @@ pub(crate) enum Settled {
 
 impl Client {
     /// Carries a call out, trying endpoints in turn within the time limit.
-    pub(crate) async fn execute(&self, call: &Call) -> Result<Answer, Error> {
+    pub(crate) async fn execute(&self, call: &Call) -> Result<Reply, Error> {
         self.execute_as(call).await
     }
 

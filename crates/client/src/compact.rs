@@ -50,7 +50,7 @@ impl Client {
 
 /// The answer to a leap of the revision.
 #[derive(Debug, Deserialize)]
-struct BumpAnswer {
+struct BumpBody {
     revision: i64,
 }
 
@@ -65,7 +65,7 @@ impl Client {
         // The second time it is there already.
         let call = Call::new(Method::POST, "/v1/bump-revision", Effect::RepeatableWrite);
         let answer = self.execute(&call.json(&json!({ "revision": revision }))).await?;
-        Ok(answer.json::<BumpAnswer>()?.revision)
+        Ok(answer.json::<BumpBody>()?.revision)
     }
 }
 

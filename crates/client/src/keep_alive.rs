@@ -152,7 +152,7 @@ pub(crate) fn time_to_live(lease: &Lease) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_scripted::{Scripted, Step as Answer};
+    use kvorum_scripted::{self as scripted, Scripted};
 
     const TTL: Duration = Duration::from_secs(9);
 
@@ -216,12 +216,16 @@ mod tests {
     async fn the_first_renewal_ends_with_any_error_and_later_ones_bear_trouble() {
         let client =
             |node: &Scripted| Client::builder().endpoints([node.addr()]).timeout(seconds(2)).build().unwrap();
-        let node = Scripted::steps([Answer::error(401, "unauthorized")]).await;
+        let node = Scripted::steps([scripted::Step::error(401, "unauthorized")]).await;
         assert_eq!(client(&node).keep_alive(7).next().await.unwrap_err().code(), "unauthorized");
 
-        let renewed = || Answer::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#);
-        let steps =
-            [renewed(), Answer::error(500, "internal"), renewed(), Answer::error(404, "lease_not_found")];
+        let renewed = || scripted::Step::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#);
+        let steps = [
+            renewed(),
+            scripted::Step::error(500, "internal"),
+            renewed(),
+            scripted::Step::error(404, "lease_not_found"),
+        ];
         let node = Scripted::steps(steps).await;
         let mut keep_alive = client(&node).keep_alive(7);
         for _ in 0..2 {

@@ -13,7 +13,7 @@ use reqwest::Method;
 use reqwest::header::{HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use crate::call::{Answer, Attempt, Call, Effect, SHORTEST_ATTEMPT};
+use crate::call::{Attempt, Call, Effect, Reply, SHORTEST_ATTEMPT};
 use crate::credentials::Field;
 use crate::{Client, Error};
 
@@ -79,7 +79,7 @@ impl Client {
         }
         let call = Call::new(Method::GET, "/v1/status", Effect::Probe).of_field(Field::Oversight);
         let asked = self.endpoints.iter().map(|endpoint| async {
-            match self.attempt::<Answer>(&call, endpoint, SHORTEST_ATTEMPT).await {
+            match self.attempt::<Reply>(&call, endpoint, SHORTEST_ATTEMPT).await {
                 Attempt::Done(answer) => Some((endpoint.authority(), answer.json::<StatusBody>().ok())),
                 Attempt::Final(_) => Some((endpoint.authority(), None)),
                 Attempt::Refused { .. } | Attempt::Lost { .. } => None,

@@ -27,7 +27,7 @@ impl Handshakes {
     }
 
     /// Takes a place, for which the oldest gives up its own if there is none left.
-    pub(crate) fn begin(&self) -> Place<'_> {
+    pub(crate) fn begin(&self) -> Handshake<'_> {
         let mut running = self.running();
         if running.by_age.len() >= self.most
             && let Some((_, oldest)) = running.by_age.pop_first()
@@ -38,7 +38,7 @@ impl Handshakes {
         running.next += 1;
         let taken = Arc::new(Notify::new());
         running.by_age.insert(number, Arc::clone(&taken));
-        Place { of: self, number, taken }
+        Handshake { of: self, number, taken }
     }
 
     fn running(&self) -> MutexGuard<'_, Running> {
@@ -46,22 +46,22 @@ impl Handshakes {
     }
 }
 
-/// The place of one handshake, until it is dropped.
+/// One handshake, which keeps its place until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Place<'a> {
+pub(crate) struct Handshake<'a> {
     of: &'a Handshakes,
     number: u64,
     taken: Arc<Notify>,
 }
 
-impl Place<'_> {
+impl Handshake<'_> {
     /// Waits until others need the place.
     pub(crate) async fn is_taken(&self) {
         self.taken.notified().await;
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Handshake<'_> {
     fn drop(&mut self) {
         self.of.running().by_age.remove(&self.number);
     }
