@@ -38,40 +38,21 @@ TEXT
 # shellcheck source=benches/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BINARY='' BENCH='' BEFORE='' PEERS=() PARTS=matrix RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,get,get-local CLIENTS=256
+BINARY='' BENCH='' BEFORE='' PARTS=matrix RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,get,get-local CLIENTS=256
 CONNECTIONS=16 KEYS=1000000 VALUE_SIZE=256 WATCHERS='' LEASES=100000 LEASE_KEYS=1000000 RANGE_KEYS=100000
 BASE_PORT=24201 DIR=${TMPDIR:-/tmp} KEEP=''
-own_option() {
-    case $1 in
-        --before) BEFORE=$2 ;;
-        --peer-binary) PEERS+=("$2") ;;
-        --workloads) WORKLOADS=$2 ;;
-        --watchers) WATCHERS=$2 ;;
-        --leases) LEASES=$2 ;;
-        --lease-keys) LEASE_KEYS=$2 ;;
-        --range-keys) RANGE_KEYS=$2 ;;
-        *) return 1 ;;
-    esac
-}
-read_options "$@"
+read_options '--before --peer-binary --workloads --watchers --leases --lease-keys --range-keys' "$@"
 only_parts matrix failover fanout idle range keepalive expiry revoke
 if ((${#PEERS[@]} == 0)); then
     PEERS=("$(command -v etcd)") || refuse "there is no etcd in the PATH; name one with --peer-binary"
 fi
-for peer in "${PEERS[@]}"; do
-    [[ -x $peer ]] || refuse "--peer-binary: $peer is no program"
-done
+name_servers
 [[ -z $BEFORE || -x $BEFORE ]] || refuse "--before: $BEFORE is no program"
 # Nothing from the caller's shell may configure the servers.
 for variable in "${!KVORUM_@}" "${!ETCD_@}"; do unset "$variable"; done
 
-# ---- the servers: Kvorum is number 0, then its earlier build if there is one, then the peers
+# ---- the servers
 
-SERVERS=("$BINARY") NAMES=(Kvorum)
-if [[ -n $BEFORE ]]; then SERVERS+=("$BEFORE") NAMES+=('an earlier build'); fi
-KVORUMS=${#SERVERS[@]}
-SERVERS+=("${PEERS[@]}")
-for peer in "${PEERS[@]}"; do NAMES+=("$("$peer" --version | awk 'NR == 1 {print "etcd " $NF}')"); done
 GRPC_PORT=$((BASE_PORT + 10))
 # The one that runs, if one does.
 RUNNING=''
@@ -85,21 +66,13 @@ endpoints() {
     echo "127.0.0.1:$first,127.0.0.1:$((first + 1)),127.0.0.1:$((first + 2))"
 }
 
-healthy() { curl -fsS -m 2 "http://127.0.0.1:$((BASE_PORT + 20 + $1 - 1))/health" 2>/dev/null | grep -q true; }
-
-# Everything at its default except what three nodes on one machine need, and room for the keys.
 start_etcd() { # BINARY
     local id peers=''
     for id in 1 2 3; do peers+=,n$id=http://127.0.0.1:$((BASE_PORT + 30 + id - 1)); done
     for id in 1 2 3; do
-        local client=http://127.0.0.1:$((BASE_PORT + 20 + id - 1)) peer=http://127.0.0.1:$((BASE_PORT + 30 + id - 1))
-        "$1" --name "n$id" --data-dir "$NODES/node$id" --quota-backend-bytes $((8 << 30)) \
-            --listen-client-urls "$client" --advertise-client-urls "$client" \
-            --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" \
-            --initial-cluster "${peers#,}" >>"$NODES/node$id.log" 2>&1 &
-        PID[$id]=$!
+        start_etcd_node "$1" "$id" "$NODES/node$id" $((8 << 30)) $((BASE_PORT + 19 + id)) $((BASE_PORT + 29 + id)) "${peers#,}"
     done
-    for id in 1 2 3; do until_true 60 "node $id of etcd is healthy" healthy "$id"; done
+    for id in 1 2 3; do until_true 60 "node $id of etcd is healthy" etcd_healthy $((BASE_PORT + 19 + id)); done
 }
 
 start_servers() { # NUMBER: with empty folders
@@ -199,11 +172,7 @@ report_matrix() {
 # compare PART: a row for each figure that the files have, a column for each server.
 compare() {
     local number name cells files
-    printf '| figure'
-    printf ' | %s' "${NAMES[@]}"
-    printf ' |\n| ---'
-    printf ' | ---:%.0s' "${NAMES[@]}"
-    echo ' |'
+    servers_header
     jq -r 'to_entries[] | select((.value | type) == "number" and (.key | test("_[0-9]+$") | not)) | .key' "$WORK/$1-"*.json |
         awk '!seen[$0]++' >"$WORK/names"
     while read -r name; do

@@ -3,8 +3,8 @@
 # machine, the load generator, waiting, and figures. Sourced, never run.
 #
 # The sourcing script sets its defaults, says what it takes in `usage`, and defines
-# `own_option` and `endpoints`. Nothing here waits for a time where it can wait for a
-# condition. Only processes started here are ended.
+# `endpoints`. Nothing here waits for a time where it can wait for a condition.
+# Only processes started here are ended.
 
 # A thousand clients and their servers need more files than the usual limit.
 ulimit -n "$(ulimit -Hn)"
@@ -19,11 +19,16 @@ refuse() {
     exit 2
 }
 
-# read_options ARGUMENTS...: what both scripts take is set here. The rest is given to
-# `own_option NAME VALUE`, which fails when there is no such option.
+# The options that all scripts take, and the programs that --peer-binary names.
+OPTIONS='--binary --bench --parts --runs --duration --warmup --clients --connections --keys --value-size --base-port --dir'
+PEERS=()
+
+# read_options OWN ARGUMENTS...: reads those, and the script's own in the list OWN. Each sets the
+# variable of its name: --value-size sets VALUE_SIZE.
 # shellcheck disable=SC2034  # read by the scripts that source this file
 read_options() {
-    local option tool
+    local known="$OPTIONS $1" option name tool
+    shift
     while (($#)); do
         option=$1
         shift
@@ -32,21 +37,9 @@ read_options() {
             -h | --help) usage; exit 0 ;;
         esac
         (($#)) || { usage >&2; exit 2; }
-        case $option in
-            --binary) BINARY=$1 ;;
-            --bench) BENCH=$1 ;;
-            --parts) PARTS=$1 ;;
-            --runs) RUNS=$1 ;;
-            --duration) DURATION=$1 ;;
-            --warmup) WARMUP=$1 ;;
-            --clients) CLIENTS=$1 ;;
-            --connections) CONNECTIONS=$1 ;;
-            --keys) KEYS=$1 ;;
-            --value-size) VALUE_SIZE=$1 ;;
-            --base-port) BASE_PORT=$1 ;;
-            --dir) DIR=$1 ;;
-            *) own_option "$option" "$1" || { echo "unknown option $option" >&2; usage >&2; exit 2; } ;;
-        esac
+        [[ " $known " == *" $option "* ]] || { echo "unknown option $option" >&2; usage >&2; exit 2; }
+        name=${option#--} name=${name//-/_}
+        if [[ $option == --peer-binary ]]; then PEERS+=("$1"); else printf -v "${name^^}" %s "$1"; fi
         shift
     done
     [[ -x $BINARY ]] || refuse "--binary must name the kvorum binary"
@@ -61,6 +54,21 @@ only_parts() {
     local part
     for part in ${PARTS//,/ }; do
         [[ " $* " == *" $part "* ]] || refuse "unknown part $part"
+    done
+}
+
+etcd_name() { "$1" --version | awk 'NR == 1 {print "etcd " $NF}'; }
+
+# Sets SERVERS and their NAMES: Kvorum is number 0, then its earlier build if there is one, then the peers.
+# shellcheck disable=SC2034  # read by the scripts that source this file
+name_servers() {
+    local peer
+    SERVERS=("$BINARY") NAMES=(Kvorum)
+    if [[ -n $BEFORE ]]; then SERVERS+=("$BEFORE") NAMES+=('an earlier build'); fi
+    KVORUMS=${#SERVERS[@]}
+    for peer in "${PEERS[@]}"; do
+        [[ -x $peer ]] || refuse "--peer-binary: $peer is no program"
+        SERVERS+=("$peer") NAMES+=("$(etcd_name "$peer")")
     done
 }
 
@@ -189,6 +197,26 @@ form_cluster() {
     for id in 1 2 3; do until_true 30 "node $id is ready" ready "$id"; done
 }
 
+form_single_node() {
+    start_node 1
+    until_true 30 'the node answers' alive 1
+    call 1 /init '[]' >/dev/null
+    until_true 30 'the node is ready' ready 1
+}
+
+# ---- etcd
+
+# start_etcd_node BINARY ID FOLDER QUOTA CLIENT-PORT PEER-PORT [CLUSTER]: alone unless a cluster is
+# given. Everything is at its default but for the addresses, and room for the keys.
+start_etcd_node() {
+    local client=http://127.0.0.1:$5 peer=http://127.0.0.1:$6
+    "$1" --name "n$2" --data-dir "$3" --quota-backend-bytes "$4" \
+        --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
+        --initial-advertise-peer-urls "$peer" --initial-cluster "${7:-n$2=$peer}" >>"$3.log" 2>&1 &
+    PID[$2]=$!
+}
+etcd_healthy() { curl -fsS -m 2 "http://127.0.0.1:$1/health" 2>/dev/null | grep -q true; } # PORT
+
 # ---- the load generator
 
 pids() { local IFS=,; echo "${PID[*]}"; }
@@ -221,6 +249,15 @@ median_of() { # JQ-PATH FILES...
 }
 resident_mib() { awk '/^VmRSS:/ {printf "%d", $2 / 1024}' "/proc/${PID[$1]}/status"; }
 largest() { sort -g | tail -n 1; }
+
+# The head of a table with a column for each server.
+servers_header() {
+    printf '| figure'
+    printf ' | %s' "${NAMES[@]}"
+    printf ' |\n| ---'
+    printf ' | ---:%.0s' "${NAMES[@]}"
+    echo ' |'
+}
 
 machine_facts() {
     local disk

@@ -29,57 +29,32 @@ TEXT
 # shellcheck source=benches/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BINARY='' BENCH='' BEFORE='' PEERS=() PARTS='' RUNS=5 SHAPES=40000x10000x3,1000000x256x1 BASE_PORT=24401
+BINARY='' BENCH='' BEFORE='' PARTS='' RUNS=5 SHAPES=40000x10000x3,1000000x256x1 BASE_PORT=24401
 DIR=${TMPDIR:-/tmp} KEEP=''
-own_option() {
-    case $1 in
-        --before) BEFORE=$2 ;;
-        --peer-binary) PEERS+=("$2") ;;
-        --shapes) SHAPES=$2 ;;
-        *) return 1 ;;
-    esac
-}
-read_options "$@"
+read_options '--before --peer-binary --shapes' "$@"
 # There is one.
 only_parts
 for shape in ${SHAPES//,/ }; do
     [[ $shape =~ ^[0-9]+x[0-9]+x[0-9]+$ ]] || refuse "--shapes: $shape is not KEYSxBYTESxWRITES"
 done
-SERVERS=("$BINARY") NAMES=(Kvorum)
-if [[ -n $BEFORE ]]; then SERVERS+=("$BEFORE") NAMES+=('an earlier build'); fi
-KVORUMS=${#SERVERS[@]}
-for peer in "${PEERS[@]}"; do
-    [[ -x $peer ]] || refuse "--peer-binary: $peer is no program"
-    SERVERS+=("$peer")
-    NAMES+=("$("$peer" --version | awk 'NR == 1 {print "etcd " $NF}')")
-done
+name_servers
 for server in "${SERVERS[@]}"; do [[ -x $server ]] || refuse "$server is no program"; done
 # Nothing from the caller's shell may configure the servers.
 for variable in "${!KVORUM_@}" "${!ETCD_@}"; do unset "$variable"; done
 
 GRPC_PORT=$((BASE_PORT + 1))
 endpoints() { echo "127.0.0.1:$GRPC_PORT"; }
-healthy() { curl -fsS -m 2 "http://$(endpoints)/health" 2>/dev/null | grep -q true; }
 
 start_server() { # NUMBER: with an empty folder
-    local client peer
     NODES=$WORK/turn
     mkdir "$NODES"
     if (($1 < KVORUMS)); then
         BINARY=${SERVERS[$1]}
-        start_node 1
-        until_true 30 'the node answers' alive 1
-        call 1 /init '[]' >/dev/null
-        until_true 30 'the node is ready' ready 1
+        form_single_node
         return
     fi
-    client=http://$(endpoints) peer=http://127.0.0.1:$((BASE_PORT + 2))
-    # Everything at its default, but for room for the keys.
-    "${SERVERS[$1]}" --name n1 --data-dir "$NODES/node1" --quota-backend-bytes $((8 << 30)) \
-        --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
-        --initial-advertise-peer-urls "$peer" --initial-cluster "n1=$peer" >>"$NODES/node1.log" 2>&1 &
-    PID[1]=$!
-    until_true 60 'etcd is healthy' healthy
+    start_etcd_node "${SERVERS[$1]}" 1 "$NODES/node1" $((8 << 30)) "$GRPC_PORT" $((BASE_PORT + 2))
+    until_true 60 'etcd is healthy' etcd_healthy "$GRPC_PORT"
 }
 
 row() { # LABEL NAME FILES-OF-A-SHAPE: the medians of one figure, a column for each server
@@ -113,11 +88,7 @@ for shape in ${SHAPES//,/ }; do
     echo
     echo "### $keys keys, values of $bytes bytes, each written $writes times (medians of $RUNS)"
     echo
-    printf '| figure'
-    printf ' | %s' "${NAMES[@]}"
-    printf ' |\n| ---'
-    printf ' | ---:%.0s' "${NAMES[@]}"
-    echo ' |'
+    servers_header
     row 'their number, ms' count_only_ms_median "$shape"
     row 'keys alone, ms' keys_only_ms_median "$shape"
     row 'all by page, ms' all_by_page_ms_median "$shape"

@@ -26,17 +26,12 @@ TEXT
 # shellcheck source=benches/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-BINARY='' BENCH='' PEER='' PARTS='' RUNS=3 KEYS=1000000 VALUE_SIZE=10000 BASE_PORT=24501
+BINARY='' BENCH='' PARTS='' RUNS=3 KEYS=1000000 VALUE_SIZE=10000 BASE_PORT=24501
 DIR=${TMPDIR:-/tmp} KEEP=''
-own_option() {
-    case $1 in
-        --peer-binary) PEER=$2 ;;
-        *) return 1 ;;
-    esac
-}
-read_options "$@"
+read_options '--peer-binary' "$@"
 # There is one.
 only_parts
+PEER=${PEERS[*]:+${PEERS[-1]}}
 if [[ -n $PEER ]]; then
     for tool in etcd etcdctl etcdutl; do
         [[ -x $(dirname "$PEER")/$tool ]] || refuse "--peer-binary: there is no $tool beside $PEER"
@@ -48,7 +43,6 @@ export ETCDCTL_API=3
 
 GRPC_PORT=$((BASE_PORT + 1))
 endpoints() { echo "127.0.0.1:$GRPC_PORT"; }
-healthy() { curl -fsS -m 2 "http://$(endpoints)/health" 2>/dev/null | grep -q true; }
 
 load() { # NAME
     log "loading $KEYS keys with values of $VALUE_SIZE bytes into $1"
@@ -65,10 +59,7 @@ archived() {
 }
 
 make_backups() {
-    start_node 1
-    until_true 30 'the node answers' alive 1
-    call 1 /init '[]' >/dev/null
-    until_true 30 'the node is ready' ready 1
+    form_single_node
     load Kvorum
     log "storing all of it in a backup, and in an archive"
     "$BINARY" backup create "$WORK/kv.backup" --endpoints "$(http 1)" >&2
@@ -82,18 +73,12 @@ make_backups() {
 }
 
 make_snapshot() {
-    local client peer=http://127.0.0.1:$((BASE_PORT + 2))
-    client=http://$(endpoints)
-    # Everything at its default, but for room for the keys.
-    "$PEER" --name n1 --data-dir "$WORK/etcd" --quota-backend-bytes $((KEYS * VALUE_SIZE * 2 + (1 << 30))) \
-        --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
-        --initial-advertise-peer-urls "$peer" --initial-cluster "n1=$peer" >>"$WORK/etcd.log" 2>&1 &
-    PID[2]=$!
-    until_true 60 'etcd is healthy' healthy
+    start_etcd_node "$PEER" 1 "$WORK/etcd" $((KEYS * VALUE_SIZE * 2 + (1 << 30))) "$GRPC_PORT" $((BASE_PORT + 2))
+    until_true 60 'etcd is healthy' etcd_healthy "$GRPC_PORT"
     load etcd
     log "saving a snapshot of etcd"
     "$(dirname "$PEER")/etcdctl" --endpoints "$(endpoints)" --command-timeout 1h snapshot save "$WORK/etcd.db" >&2
-    stop_node 2 TERM
+    stop_node 1 TERM
     rm -rf "$WORK/etcd"
 }
 
@@ -153,4 +138,4 @@ echo '| --- | ---: | ---: |'
 row "copying the files (\`cp\`, \`sync\`)" copy_files
 row "\`kvorum restore\` from a backup" restore_backup
 row "\`kvorum restore\` from an archive" restore_archive
-[[ -z $PEER ]] || row "\`etcdutl snapshot restore\`, $("$PEER" --version | awk 'NR == 1 {print "etcd " $NF}')" restore_etcd
+[[ -z $PEER ]] || row "\`etcdutl snapshot restore\`, $(etcd_name "$PEER")" restore_etcd

@@ -33,15 +33,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BINARY='' BENCH='' PARTS='' RUNS=3 DURATION=10 WARMUP=2 CLIENTS=1,16,64,256,1000 CONNECTIONS='' KEYS=1000000
 VALUE_SIZE=256 LOAD=0 SNAPSHOT_MIB=1024 ROUNDS=5 BASE_PORT=24101 DIR=${TMPDIR:-/tmp} KEEP=''
-own_option() {
-    case $1 in
-        --load) LOAD=$2 ;;
-        --snapshot-mib) SNAPSHOT_MIB=$2 ;;
-        --rounds) ROUNDS=$2 ;;
-        *) return 1 ;;
-    esac
-}
-read_options "$@"
+read_options '--load --snapshot-mib --rounds' "$@"
 [[ -n $PARTS ]] || { ((LOAD > 0)) && PARTS=load || PARTS=matrix; }
 if ((LOAD > 0)) && [[ ,$PARTS, != *,load,* ]]; then PARTS=load,$PARTS; fi
 ((LOAD > 0)) || LOAD=$KEYS

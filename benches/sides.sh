@@ -35,16 +35,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BINARY='' BENCH='' BEFORE='' PARTS='' RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,get CLIENTS=256 CONNECTIONS=''
 KEYS=100000 VALUE_SIZE=256 BASE_PORT=24301 DIR=${TMPDIR:-/tmp} KEEP=''
-SIDES=(plain users tls log)
-own_option() {
-    case $1 in
-        --before) BEFORE=$2 ;;
-        --sides) IFS=, read -ra SIDES <<<"$2" ;;
-        --workloads) WORKLOADS=$2 ;;
-        *) return 1 ;;
-    esac
-}
-read_options "$@"
+SIDES=plain,users,tls,log
+read_options '--before --sides --workloads' "$@"
 # There is one.
 only_parts
 [[ -z $BEFORE || -x $BEFORE ]] || refuse "--before: $BEFORE is no program"
@@ -53,10 +45,11 @@ for variable in "${!KVORUM_@}"; do unset "$variable"; done
 
 # ---- the sides, each a cluster of its own
 
-for side in "${SIDES[@]}"; do
+IFS=, read -ra CLUSTERS <<<"$SIDES"
+for side in "${CLUSTERS[@]}"; do
     [[ $side =~ ^(plain|users|tls|log)$ ]] || refuse "--sides: $side is none"
 done
-[[ -z $BEFORE ]] || SIDES=(before "${SIDES[@]}")
+[[ -z $BEFORE ]] || CLUSTERS=(before "${CLUSTERS[@]}")
 declare -A NAMES=(
     [before]='an earlier build' [plain]='as it is' [users]='users with simple tokens'
     [tls]='TLS on all links' [log]='the access log'
@@ -167,7 +160,7 @@ report() {
     echo "| --- | ---: | --- | ---: | ---: | ---: | ---: | --- | ---: | ---: |"
     for workload in ${WORKLOADS//,/ }; do
         for clients in ${CLIENTS//,/ }; do
-            for side in "${SIDES[@]}"; do row "$workload" "$clients" "$side"; done
+            for side in "${CLUSTERS[@]}"; do row "$workload" "$clients" "$side"; done
         done
     done
 }
@@ -180,8 +173,8 @@ machine_facts
 echo "- three nodes each, one cluster at a time with the load generator on the same machine"
 echo
 for ((run = 1; run <= RUNS; run++)); do
-    for ((step = 0; step < ${#SIDES[@]}; step++)); do
-        side=${SIDES[$(((step + run - 1) % ${#SIDES[@]}))]}
+    for ((step = 0; step < ${#CLUSTERS[@]}; step++)); do
+        side=${CLUSTERS[$(((step + run - 1) % ${#CLUSTERS[@]}))]}
         log "${NAMES[$side]}, turn $run of $RUNS"
         begin_side "$side"
         turn "$side-$run"
