@@ -21,17 +21,17 @@ impl Batch {
 
     /// Sets `key` to `value`.
     pub fn put(&mut self, family: Family<'_>, key: &[u8], value: &[u8]) {
-        self.inner.put_cf(&family.handle(), key, value);
+        self.inner.put_cf(&family.0, key, value);
     }
 
     /// Removes `key`, if it is there.
     pub fn delete(&mut self, family: Family<'_>, key: &[u8]) {
-        self.inner.delete_cf(&family.handle(), key);
+        self.inner.delete_cf(&family.0, key);
     }
 
     /// Removes every key from `start` up to, but not including, `end`.
     pub fn delete_range(&mut self, family: Family<'_>, start: &[u8], end: &[u8]) {
-        self.inner.delete_range_cf(&family.handle(), start, end);
+        self.inner.delete_range_cf(&family.0, start, end);
     }
 
     /// True if there is nothing to write.

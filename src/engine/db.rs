@@ -13,11 +13,11 @@ use rocksdb::properties::{
     CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_NUM_KEYS, ESTIMATE_TABLE_READERS_MEM,
     LIVE_SST_FILES_SIZE, TOTAL_SST_FILES_SIZE,
 };
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBPinnableSlice, FlushOptions, ReadOptions};
+use rocksdb::{ColumnFamilyDescriptor, DB, DBPinnableSlice, FlushOptions, ReadOptions};
 use rocksdb::{Options, ReadTier, Snapshot, WriteOptions};
 
 use super::options::Tuning;
-use super::{Batch, Cursor, EngineOptions, FamilySpec, Journal, Scan, Workload, database_error};
+use super::{Batch, Cursor, EngineOptions, Family, FamilySpec, Journal, Scan, Workload, database_error};
 use crate::codec::DecodeError;
 use crate::error::StorageError;
 
@@ -52,16 +52,6 @@ pub struct Db {
     /// The number of the last flush; held while one runs.
     flushes: Mutex<u64>,
     poison: OnceLock<String>,
-}
-
-/// A column family of an open [`Db`].
-#[derive(Clone, Copy)]
-pub struct Family<'a>(&'a ColumnFamily);
-
-impl<'a> Family<'a> {
-    pub(super) fn handle(self) -> &'a ColumnFamily {
-        self.0
-    }
 }
 
 /// Bytes that are read where `RocksDB` holds them, without a copy. Short-lived: it
@@ -193,7 +183,7 @@ impl Db {
     /// The value of `key` now.
     pub fn get(&self, family: Family<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
         self.inner
-            .get_pinned_cf_opt(&family.handle(), key, &self.point_reads)
+            .get_pinned_cf_opt(&family.0, key, &self.point_reads)
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
     }
@@ -202,14 +192,14 @@ impl Db {
     /// batch, common to all families, up to which everything is on disk.
     pub fn get_durable(&self, family: Family<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
         self.inner
-            .get_pinned_cf_opt(&family.handle(), key, &self.durable_reads)
+            .get_pinned_cf_opt(&family.0, key, &self.durable_reads)
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
     }
 
     /// A cursor over one family as it is now.
     pub fn cursor(&self, family: Family<'_>, scan: Scan) -> Cursor<'_> {
-        Cursor::new(self.inner.raw_iterator_cf_opt(&family.handle(), scan.read_options()))
+        Cursor::new(self.inner.raw_iterator_cf_opt(&family.0, scan.read_options()))
     }
 
     /// The last key of a family.
@@ -267,7 +257,7 @@ impl Db {
     ) -> Result<(), StorageError> {
         self.refuse_poisoned()?;
         self.inner
-            .delete_file_in_range_cf(&family.handle(), start, end)
+            .delete_file_in_range_cf(&family.0, start, end)
             .map_err(|error| self.poisoned_by("deleting files", &error))
     }
 
@@ -305,7 +295,7 @@ impl Db {
 
     fn request_flush(&self) -> Result<(), StorageError> {
         self.refuse_poisoned()?;
-        let handles: Vec<_> = self.families.iter().map(|name| self.family(name).handle()).collect();
+        let handles: Vec<_> = self.families.iter().map(|name| self.family(name).0).collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.inner.flush_cfs_opt(&handles, &options).map_err(|error| self.poisoned_by("flushing", &error))
@@ -332,7 +322,7 @@ impl Db {
     /// Bytes of all data files.
     pub fn disk_bytes(&self) -> u64 {
         let values = |family: &&'static str| {
-            let bytes = self.inner.property_int_value_cf(&self.family(family).handle(), TOTAL_BLOB_FILE_SIZE);
+            let bytes = self.inner.property_int_value_cf(&self.family(family).0, TOTAL_BLOB_FILE_SIZE);
             bytes.ok().flatten().unwrap_or(0)
         };
         self.sum_property(TOTAL_SST_FILES_SIZE) + self.families.iter().map(values).sum::<u64>()
@@ -395,7 +385,7 @@ impl Db {
 
     /// An unknown property counts as zero: these numbers are for people.
     fn property(&self, family: Family<'_>, name: &'static rocksdb::properties::PropName) -> u64 {
-        self.inner.property_int_value_cf(&family.handle(), name).ok().flatten().unwrap_or(0)
+        self.inner.property_int_value_cf(&family.0, name).ok().flatten().unwrap_or(0)
     }
 
     fn refuse_poisoned(&self) -> Result<(), StorageError> {
@@ -441,14 +431,14 @@ impl DbView<'_> {
     /// The value of `key` in this state.
     pub fn get(&self, family: Family<'_>, key: &[u8]) -> Result<Option<Pinned<'_>>, StorageError> {
         self.snapshot
-            .get_pinned_cf(&family.handle(), key)
+            .get_pinned_cf(&family.0, key)
             .map(|found| found.map(Pinned))
             .map_err(|error| database_error("reading a key", &error))
     }
 
     /// A cursor over one family in this state.
     pub fn cursor(&self, family: Family<'_>, scan: Scan) -> Cursor<'_> {
-        Cursor::new(self.snapshot.raw_iterator_cf_opt(&family.handle(), scan.read_options()))
+        Cursor::new(self.snapshot.raw_iterator_cf_opt(&family.0, scan.read_options()))
     }
 }
 

@@ -9,6 +9,7 @@
 mod batch;
 mod cursor;
 mod db;
+mod family;
 #[cfg(not(feature = "simulation"))]
 mod files;
 // The simulated database has no files.
@@ -19,7 +20,8 @@ mod options;
 
 pub use batch::Batch;
 pub use cursor::{Cursor, Scan};
-pub use db::{Db, DbView, Family, MemoryUsage, Pinned};
+pub use db::{Db, DbView, MemoryUsage, Pinned};
+pub use family::Family;
 #[cfg(not(feature = "simulation"))]
 pub use files::flip_back;
 pub use files::{Reading, Tell, check_files, check_list, check_old_files};
