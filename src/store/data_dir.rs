@@ -24,25 +24,27 @@
 //! A folder belongs to one node, and to one cluster for as long as it holds anything of it. This
 //! module refuses what it does not recognise and never deletes what it did not make.
 //!
-//! `identity.rs` has the file `IDENTITY` and the node's place in a cluster, `creation.rs` makes folders and
-//! files that survive a crash.
+//! `identity.rs` has the file `IDENTITY`, `belonging.rs` the node's place in a cluster, `lock.rs` the file
+//! `LOCK`, and `creation.rs` makes folders and files that survive a crash.
 
+mod belonging;
 mod creation;
 mod identity;
+mod lock;
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+pub use self::belonging::claim_restored;
 pub use self::creation::{create_dir, missing_folders, reserve, sync_dir, write_atomically};
 use self::creation::{create_folders, create_root, refuse_foreign};
-pub use self::identity::{Belonging, ClusterId, LogPosition, claim_restored, refound_at_start};
+pub use self::identity::{Belonging, ClusterId, LogPosition, refound_at_start};
 use self::identity::{Identity, former_cluster, read_identity, write_identity};
+use self::lock::lock;
 use crate::NodeId;
 use crate::error::StorageError;
 
@@ -309,42 +311,11 @@ pub fn forget_test_restore(root: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// How long a folder that is in use is waited for. Its last process may just be ending, and a
-/// process that it started holds the lock too until it runs a program of its own.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
-/// How long to wait before the lock is tried again.
-const LOCK_RETRY: Duration = Duration::from_millis(10);
-
-fn lock(root: &Path) -> Result<File, DataDirError> {
-    let path = root.join("LOCK");
-    let open = || {
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-        file.map_err(|error| StorageError::file("opening", &path, &error))
-    };
-    let mut file = open()?;
-    let deadline = Instant::now() + LOCK_PATIENCE;
-    loop {
-        match file.try_lock() {
-            // A restore that made no data folder has removed it, and who comes next locks another one.
-            // Not for ever, for a file system may say so of all files.
-            Ok(()) if is_removed(&file) && Instant::now() < deadline + LOCK_PATIENCE => file = open()?,
-            Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_RETRY),
-            Err(TryLockError::WouldBlock) => return Err(DataDirError::Locked(root.into())),
-            Err(TryLockError::Error(error)) => {
-                return Err(StorageError::file("locking", &path, &error).into());
-            }
-        }
-    }
-}
-
-/// Whether no name leads to the open `file` any more.
-fn is_removed(file: &File) -> bool {
-    file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
+    use super::lock::LOCK_RETRY;
     use super::*;
 
     #[test]

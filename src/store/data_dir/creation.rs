@@ -8,7 +8,8 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use super::{DataDirError, OPERATOR_TOKEN, RESTORING, lock};
+use super::lock::lock;
+use super::{DataDirError, OPERATOR_TOKEN, RESTORING};
 use crate::error::StorageError;
 
 /// Creates the folder `root`, if need be, and keeps it for who is going to make a data folder of it: no
