@@ -12,12 +12,15 @@ mod throughput;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hasher as _};
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use openraft::type_config::TypeConfigExt as _;
 use openraft::vote::RaftLeaderId as _;
+use parking_lot::Mutex;
 
 use super::super::log_codec::{LeaderId, Payload};
+use super::super::log_db::LogDb;
 use super::*;
 use crate::command::Proposal;
 
