@@ -10,25 +10,25 @@
 //! that of the cluster in anything is not given out.
 
 mod ahead;
+mod error;
 mod player;
 mod route;
 mod times;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::Path;
 
 use futures_util::future::join;
-use kvorum_archive::{Archive, ArchiveError, Mark, Position, Window};
+use kvorum_archive::{Archive, ArchiveError, Mark, Position};
 use kvorum_backup::Header;
 
 use self::ahead::Ahead;
+pub use self::error::{Object, ReplayError};
 use self::player::{Finished, Laying, Player};
 use self::route::{Route, mark_of};
 pub use self::times::Times;
 use super::data_dir::create_dir;
 use super::snapshot::remove_dir;
-use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, ReadError, Store};
 use crate::tasks;
 
@@ -77,93 +77,6 @@ pub struct Progress {
     pub read: u64,
     /// Bytes that are to be read.
     pub of: u64,
-}
-
-/// An object of an archive, by the position at which it begins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Object {
-    /// A copy of the state.
-    Base(Position),
-    /// A segment of the log.
-    Segment(Position),
-}
-
-impl fmt::Display for Object {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (folder, Position { index, revision, time_ms }) = match self {
-            Self::Base(begin) => ("base", begin),
-            Self::Segment(begin) => ("log", begin),
-        };
-        write!(f, "{folder}/{index:020}-{revision:019}-{time_ms:013}")
-    }
-}
-
-/// Why a state was not made.
-#[derive(Debug, thiserror::Error)]
-pub enum ReplayError {
-    /// The target can't be read.
-    #[error(transparent)]
-    Archive(ArchiveError),
-    /// An object of the archive is missing, damaged, or does not lead to the state that it names.
-    #[error("{object} in the archive of cluster {cluster_id} can't be used: {reason}")]
-    Spoiled {
-        /// The cluster.
-        cluster_id: String,
-        /// The object.
-        object: Object,
-        /// How it shows.
-        reason: String,
-    },
-    /// There is no copy of the state yet.
-    #[error("the archive of cluster {0} is empty: its first copy of the state is not there yet")]
-    Empty(String),
-    /// The archive does not have the moment.
-    #[error("the archive of cluster {cluster_id} does not have that moment: {}", revisions_in(windows))]
-    Outside {
-        /// The cluster.
-        cluster_id: String,
-        /// The moments that it has.
-        windows: Vec<Window>,
-    },
-    /// There never was such a revision.
-    #[error("there never was a revision {revision}: revisions went on at {next}, as after a restore")]
-    Skipped {
-        /// The revision.
-        revision: i64,
-        /// The next one that there was.
-        next: i64,
-    },
-    /// A copy of the state can't be written.
-    #[error(transparent)]
-    Unpack(#[from] kvorum_backup::ReadError),
-    /// The state can't be written or read.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-}
-
-impl ReplayError {
-    /// The same for an error that has come with an object.
-    fn at(archive: &Archive, object: Object, error: ArchiveError) -> Self {
-        if matches!(error, ArchiveError::Damaged { .. } | ArchiveError::Missing { .. }) {
-            Self::spoiled(archive.cluster_id(), object, error)
-        } else {
-            Self::Archive(error)
-        }
-    }
-
-    fn spoiled(cluster_id: &str, object: Object, reason: impl fmt::Display) -> Self {
-        Self::Spoiled { cluster_id: cluster_id.to_owned(), object, reason: reason.to_string() }
-    }
-}
-
-/// The revisions that can be restored.
-fn revisions_in(windows: &[Window]) -> String {
-    let spans = windows.iter().map(|window| format!("{} to {}", window.from.revision, window.to.revision));
-    let spans: Vec<_> = spans.collect();
-    if spans.is_empty() {
-        return "it has none yet".to_owned();
-    }
-    format!("it has the revisions {}, and earlier ones that were not compacted", spans.join(", "))
 }
 
 /// Makes, in the empty folder `place`, the state of a moment. The store is closed and on disk when this
@@ -232,7 +145,7 @@ pub async fn keys_changed_since(
     place: &Path,
     options: &EngineOptions,
 ) -> Result<Option<u64>, ReplayError> {
-    let bases = archive.bases().await.map_err(ReplayError::Archive)?;
+    let bases = archive.bases().await?;
     let newest = bases.last().ok_or_else(|| ReplayError::Empty(archive.cluster_id().to_owned()))?;
     // A revision that is compacted in a copy is compacted in all that follows from it.
     if route::header_of(archive, &newest.begin).await?.compacted > revision {
@@ -271,7 +184,7 @@ pub async fn end_of(archive: &Archive) -> Result<(Option<Position>, Option<Strin
 /// # Errors
 /// When the target can't be read, or that copy.
 pub async fn oldest_revision(archive: &Archive) -> Result<Option<i64>, ReplayError> {
-    let bases = archive.bases().await.map_err(ReplayError::Archive)?;
+    let bases = archive.bases().await?;
     let Some(first) = bases.first() else { return Ok(None) };
     let compacted = route::header_of(archive, &first.begin).await?.compacted;
     Ok(Some(compacted.max(OLDEST_REVISION)))
@@ -314,7 +227,7 @@ async fn follow(
     let (newest, end_fault, time_ms) = if until == Until::Newest {
         (reached, None, Some(reached.time_ms))
     } else {
-        let (end, fault) = end_of(archive).await.map_err(ReplayError::Archive)?;
+        let (end, fault) = end_of(archive).await?;
         (end.unwrap_or(reached), fault, time_ms)
     };
     let Finished { store, revision, state_hash, is_rewound } = finished;
@@ -364,11 +277,5 @@ async fn lay_base(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ReplayError> + Send + 'static,
 ) -> Result<T, ReplayError> {
-    tasks::spawn_blocking(work).await.unwrap_or_else(|error| Err(ended(&error)))
-}
-
-/// A task has not ended as it should.
-fn ended(error: &tokio::task::JoinError) -> ReplayError {
-    let reason = error.to_string();
-    StorageError::Database { action: "replaying an archive", reason }.into()
+    tasks::spawn_blocking(work).await?
 }

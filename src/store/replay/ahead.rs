@@ -10,7 +10,7 @@ use std::vec;
 use kvorum_archive::{Archive, ArchiveError, PackedSegment, Segment, Stored};
 use tokio::task::{JoinError, JoinHandle};
 
-use super::{Object, ReplayError, ended};
+use super::{Object, ReplayError};
 use crate::tasks;
 
 /// Segments that are being read or wait.
@@ -47,7 +47,7 @@ impl Ahead {
     pub(super) async fn next(&mut self) -> Result<Option<(Stored, Segment, String)>, ReplayError> {
         self.go_on();
         let Some((stored, unpacking)) = &mut self.next else { return Ok(None) };
-        let unpacked = unpacking.await.flatten().map_err(|error| ended(&error))?;
+        let unpacked = unpacking.await.flatten()?;
         let stored = *stored;
         self.next = None;
         // Others come while this one is applied.

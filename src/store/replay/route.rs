@@ -34,7 +34,7 @@ impl Route {
         until: Until,
         avoided: &BTreeSet<Object>,
     ) -> Result<Self, ReplayError> {
-        let mut bases = archive.bases().await.map_err(ReplayError::Archive)?;
+        let mut bases = archive.bases().await?;
         bases.retain(|base| !avoided.contains(&Object::Base(base.begin)));
         if bases.is_empty() {
             return Err(ReplayError::Empty(archive.cluster_id().to_owned()));
@@ -56,11 +56,7 @@ impl Route {
             return Ok(route);
         }
         // Somebody who looks for a way around something is told of that instead.
-        let windows = if avoided.is_empty() {
-            archive.survey().await.map_err(ReplayError::Archive)?.windows
-        } else {
-            Vec::new()
-        };
+        let windows = if avoided.is_empty() { archive.survey().await?.windows } else { Vec::new() };
         Err(ReplayError::Outside { cluster_id: archive.cluster_id().to_owned(), windows })
     }
 
@@ -73,7 +69,7 @@ impl Route {
         until: Until,
         avoided: &BTreeSet<Object>,
     ) -> Result<Option<Self>, ReplayError> {
-        let mut segments = archive.segments(&base.begin).await.map_err(ReplayError::Archive)?;
+        let mut segments = archive.segments(&base.begin).await?;
         let leads_on = |segment: &Stored| match until {
             Until::Newest => true,
             Until::Revision(revision) => segment.begin.revision < revision,
@@ -127,7 +123,7 @@ impl Route {
             Until::Revision(revision) => (revision, None),
             Until::Time(time_ms) => {
                 // The log behind the copy may tell of times before it.
-                let segments = archive.segments(&base.begin).await.map_err(ReplayError::Archive)?;
+                let segments = archive.segments(&base.begin).await?;
                 let Some(next) = segments.first().filter(|next| next.begin == base.begin) else {
                     return Ok(None);
                 };
