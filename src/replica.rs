@@ -241,7 +241,7 @@ async fn open_state(
     let Some(damaged) = damaged else {
         let store = StateMachineStore::open(data, engine, log.durable(), inflight)?;
         store.check_log()?;
-        let reached = store.applied_index().load(Ordering::Acquire).max(store.snapshot_index());
+        let reached = store.applied_index().load(Ordering::Acquire).max(store.snapshots().index());
         if purged.is_some_and(|purged| purged.index > reached) {
             return Err(DataDirError::LostState(data.state()).into());
         }

@@ -96,7 +96,7 @@ fn failed(node: NodeId, reason: &str) -> Error {
 fn copy(store: &StateMachineStore, node: NodeId, cluster_id: String) -> Result<(Header, StateCopy), Error> {
     let broken = |error: StorageError| failed(node, &error.to_string());
     // The copy flushes what is in memory, and a node that can't write any more stops.
-    let Room { free, total } = Room::of(store.snapshots_dir()).map_err(broken)?;
+    let Room { free, total } = Room::of(store.snapshots().folder()).map_err(broken)?;
     if total > 0 && free < SPARED_BYTES {
         let reason = format!(
             "no backup is made on node {node}: its disk has {free} bytes free, and {SPARED_BYTES} are needed; ask another node"

@@ -115,9 +115,9 @@ impl EtcdExport {
         let members = backups.etcd_members();
         let store = backups.node.store.clone();
         let making = backups.node.runtime.spawn_blocking(move || {
-            let dir = store.snapshots_dir();
+            let dir = store.snapshots().folder();
             let file =
-                |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.next_snapshot_name()));
+                |purpose: &str| unnamed_file(dir, &format!("{purpose}-{}", store.snapshots().next_name()));
             let (snapshot, scratch) = (file("etcd")?, file("etcd-sort")?);
             let current = store.store();
             // Its size is not known, but hardly less than what is compressed now.

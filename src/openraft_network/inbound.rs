@@ -402,8 +402,8 @@ impl Inbound {
         self.take_part(sender)?;
         let (announced, announcement) = oneshot::channel();
         let (go_on, gone_on) = oneshot::channel();
-        let snapshots = self.inner.store.snapshots_dir().to_owned();
-        let name = self.inner.store.next_snapshot_name();
+        let snapshots = self.inner.store.snapshots().folder().to_owned();
+        let name = self.inner.store.snapshots().next_name();
         let receiving = tasks::spawn_waiting(&self.inner.runtime, async move {
             receive(pieces, encoding, &snapshots, &name, announced, gone_on).await
         });

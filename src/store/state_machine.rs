@@ -10,53 +10,47 @@
 //!
 //! A snapshot from a peer becomes a new generation of the state's folder, and
 //! the file `CURRENT` switches to it at once or not at all (I6).
+//!
+//! Each file stands on those before it: this one has the parts, and what readers ask of them; then
+//! `milestones.rs`, `batch.rs`, `standstill.rs` and `snapshots.rs`; last `opening.rs`, and Openraft's calls
+//! in `raft.rs`.
 
 pub(super) mod batch;
 mod copied;
 mod milestones;
+mod opening;
+mod raft;
 mod snapshots;
 mod standstill;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
-use futures_util::Stream;
-use openraft::OptionalSend;
-use openraft::alias::SnapshotOf;
-use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::batch::off_the_runtime;
+use self::batch::Applier;
 use self::copied::Copied;
 pub use self::milestones::Milestone;
 use self::milestones::Milestones;
-use self::snapshots::next_sequence;
+pub use self::snapshots::Snapshots;
 use self::standstill::Standstill;
 use super::applied::Applied;
 use super::apply;
 use super::damage::{Damage, Found};
-use super::data_dir::DataDir;
 use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
-use super::recent::{RECENT_BYTES, RecentEvents};
-use super::slow::Slow;
-use super::snapshot::{self, SnapshotDir};
+use super::recent::RecentEvents;
 use super::token_table::TokenTable;
 use crate::access::Rules;
-use crate::edge::inflight::InflightBytes;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
 use crate::mvcc::Store;
-use crate::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
-
-/// Applying a batch that takes longer holds all others up, and is worth a word.
-const SLOW_APPLY: Duration = Duration::from_secs(1);
+use crate::{LogId, NodeId};
 
 /// Figures of the state machine that only go up.
 #[derive(Debug, Default)]
@@ -81,171 +75,107 @@ pub struct StateMachineStore {
 
 #[derive(Debug)]
 struct Shared {
-    state: PathBuf,
-    snapshots: PathBuf,
-    options: EngineOptions,
-    generation: ArcSwap<Generation>,
-    applied: Mutex<Applied>,
-    /// Index of the last applied entry: to look at, and to wait for.
-    applied_index: AtomicU64,
-    applied_watch: watch::Sender<u64>,
+    state: State,
+    progress: Progress,
     leases: LeaseTable,
-    /// Users and roles as of the last applied entry.
-    rules: ArcSwap<Rules>,
-    /// How often they were changed since the start.
-    rules_watch: watch::Sender<u64>,
+    rules: RulesInForce,
     tokens: TokenTable,
-    snapshot: Mutex<Option<(SnapshotMeta, SnapshotDir)>>,
-    /// Held while a snapshot is built, so that two builds can't cross.
-    building: Mutex<()>,
-    /// Makes the names of snapshots unique within a run, and other than the name of
-    /// the one that the run found: process ids repeat.
-    sequence: AtomicU64,
-    /// The last entry that this node's own log holds on disk.
-    durable_log: watch::Receiver<Option<LogId>>,
-    /// The end of the log when the node started.
-    replayed_to: u64,
+    snapshots: Snapshots,
+    applier: Applier,
     /// The newest changes, for those who follow them.
     recent: RecentEvents,
-    /// All that is in flight on this node, which answers to writes count among.
-    inflight: Arc<InflightBytes>,
     counters: ApplyCounters,
     damage: Damage,
     standstill: Standstill,
-    copied: Copied,
     milestones: Milestones,
-    slow: Mutex<Slow>,
-    /// True if the next snapshot is to be built although the current one is being sent.
-    is_overdue: AtomicBool,
-    /// True if it is to be built although the current one covers as much.
-    is_stale: AtomicBool,
-    /// True if nothing that a mutant would apply twice is to come any more.
-    has_applied: AtomicBool,
 }
 
-/// The state with which a node begins.
-struct Origin {
-    generation: Generation,
-    applied: Applied,
-    standstill: Standstill,
+/// The state on disk: the folder of its generations, and the one that is in use.
+#[derive(Debug)]
+struct State {
+    folder: PathBuf,
+    options: EngineOptions,
+    generation: ArcSwap<Generation>,
+    copied: Copied,
+}
+
+impl State {
+    fn folder_of(&self, generation: &Generation) -> PathBuf {
+        generation::folder(&self.folder, generation.number())
+    }
+
+    /// Makes `copy`, which came from a peer, the generation that the next start opens.
+    fn switch_to(&self, copy: &Generation) -> Result<(), StorageError> {
+        self.copied.begin()?;
+        // From here on a restart may open the new generation, even if this fails.
+        copy.keep();
+        generation::set_current(&self.folder, copy.number())
+    }
+}
+
+/// The last applied log entry and membership, as readers are told them.
+#[derive(Debug)]
+struct Progress {
+    applied: Mutex<Applied>,
+    /// Index of that entry: to look at, and to wait for.
+    index: AtomicU64,
+    watch: watch::Sender<u64>,
+}
+
+impl Progress {
+    fn publish(&self, applied: Applied) {
+        let index = applied.index();
+        *self.applied.lock() = applied;
+        self.index.store(index, Ordering::Release);
+        self.watch.send_replace(index);
+    }
+}
+
+/// Users and roles as of the last applied entry.
+#[derive(Debug)]
+struct RulesInForce {
+    current: ArcSwap<Rules>,
+    /// How often they were changed since the start.
+    changes: watch::Sender<u64>,
+}
+
+impl RulesInForce {
+    /// Puts rules into force; false if they are already.
+    fn publish(&self, rules: Arc<Rules>) -> bool {
+        let are_new = !Arc::ptr_eq(&rules, &self.current.load());
+        if are_new {
+            self.current.store(rules);
+            self.changes.send_modify(|changes| *changes += 1);
+        }
+        are_new
+    }
 }
 
 impl StateMachineStore {
-    /// Opens the state in `data`. `durable_log` tells how far this node's own
-    /// log is on disk; what writes answer counts as `inflight`.
-    ///
-    /// # Errors
-    /// When the folder can't be read or was written by a newer release.
-    pub fn open(
-        data: &DataDir,
-        options: &EngineOptions,
-        durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
-    ) -> Result<Self, StorageError> {
-        let generation = generation::open_current(&data.state(), options)?;
-        let applied = Applied::of(generation.store())?;
-        let origin = Origin { generation, applied, standstill: Standstill::default() };
-        Self::over(data, options, origin, durable_log, inflight)
-    }
-
-    fn over(
-        data: &DataDir,
-        options: &EngineOptions,
-        origin: Origin,
-        durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
-    ) -> Result<Self, StorageError> {
-        let Origin { generation, applied, standstill } = origin;
-        let (state, snapshots) = (data.state(), data.snapshots());
-        let snapshot = snapshot::recover(&snapshots)?;
-        let sequence = snapshot.as_ref().map_or(0, |(_, dir)| next_sequence(&dir.id()));
-        let leases = LeaseTable::default();
-        leases.load(generation.store())?;
-        let rules = apply::stored_rules(generation.store())?;
-        let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
-        let applied_index = applied.index();
-        let recent = RecentEvents::new(generation.store().revision(), RECENT_BYTES);
-        let shared = Shared {
-            state,
-            snapshots,
-            options: options.clone(),
-            generation: ArcSwap::from_pointee(generation),
-            applied: Mutex::new(applied),
-            applied_index: AtomicU64::new(applied_index),
-            applied_watch: watch::Sender::new(applied_index),
-            leases,
-            rules: ArcSwap::from_pointee(rules),
-            rules_watch: watch::Sender::new(0),
-            tokens: TokenTable::default(),
-            snapshot: Mutex::new(snapshot),
-            building: Mutex::new(()),
-            sequence: AtomicU64::new(sequence),
-            replayed_to,
-            durable_log,
-            recent,
-            inflight,
-            counters: ApplyCounters::default(),
-            damage: Damage::none(),
-            standstill,
-            copied: Copied::of(data),
-            milestones: Milestones::default(),
-            slow: Mutex::new(Slow::above(SLOW_APPLY)),
-            is_overdue: AtomicBool::new(false),
-            is_stale: AtomicBool::new(false),
-            has_applied: AtomicBool::new(applied_index == 0),
-        };
-        Ok(Self { shared: Arc::new(shared) })
-    }
-
-    /// Refuses, before anything is applied, a state that is ahead of the node's own
-    /// log: the log must have lost its end since.
-    ///
-    /// Apply waits for the log, so one thing alone puts the state ahead: a
-    /// snapshot from a peer, if the node stopped before the log was purged up to
-    /// it. Then the state is what the snapshot holds, and the snapshot is on disk,
-    /// since it was before the state was replaced.
-    ///
-    /// # Errors
-    /// [`StorageError::LogBehindState`].
-    pub fn check_log(&self) -> Result<(), StorageError> {
-        let applied = self.shared.applied.lock().log_id;
-        let last = *self.shared.durable_log.borrow();
-        let installed = self.shared.snapshot.lock().as_ref().and_then(|(meta, _)| meta.last_log_id);
-        match applied {
-            Some(id) if Some(id.index) > last.map(|last| last.index) && installed != applied => {
-                Err(StorageError::LogBehindState {
-                    last: last.map_or_else(|| "nothing".to_owned(), |last| last.to_string()),
-                    applied: id.to_string(),
-                })
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
     /// The store as it is now; a snapshot from a peer may replace it later, so
     /// hold it for one request only.
     pub fn store(&self) -> StoreRef {
-        StoreRef { generation: self.shared.generation.load() }
+        StoreRef { generation: self.shared.state.generation.load() }
     }
 
     /// The last applied log entry.
     pub fn applied_log_id(&self) -> Option<LogId> {
-        self.shared.applied.lock().log_id
+        self.shared.progress.applied.lock().log_id
     }
 
     /// Index of the last applied log entry; zero when nothing is applied.
     pub fn applied_index(&self) -> &AtomicU64 {
-        &self.shared.applied_index
+        &self.shared.progress.index
     }
 
     /// The same, to wait for.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.shared.applied_watch.subscribe()
+        self.shared.progress.watch.subscribe()
     }
 
     /// True if `id` is a member as of the last applied log entry.
     pub fn has_member(&self, id: NodeId) -> bool {
-        self.shared.applied.lock().membership.get_node(&id).is_some()
+        self.shared.progress.applied.lock().membership.get_node(&id).is_some()
     }
 
     /// The leases as of the last applied log entry.
@@ -255,27 +185,17 @@ impl StateMachineStore {
 
     /// Users and roles as of the last applied log entry, for a short look.
     pub fn rules(&self) -> Guard<Arc<Rules>> {
-        self.shared.rules.load()
+        self.shared.rules.current.load()
     }
 
     /// The same, to keep.
     pub fn rules_now(&self) -> Arc<Rules> {
-        self.shared.rules.load_full()
+        self.shared.rules.current.load_full()
     }
 
     /// To wait until users or roles change.
     pub fn watch_rules(&self) -> watch::Receiver<u64> {
-        self.shared.rules_watch.subscribe()
-    }
-
-    /// Puts rules into force; false if they are already.
-    fn publish_rules(&self, rules: Arc<Rules>) -> bool {
-        let are_new = !Arc::ptr_eq(&rules, &self.shared.rules.load());
-        if are_new {
-            self.shared.rules.store(rules);
-            self.shared.rules_watch.send_modify(|changes| *changes += 1);
-        }
-        are_new
+        self.shared.rules.changes.subscribe()
     }
 
     /// The tokens of those who have logged in.
@@ -300,11 +220,9 @@ impl StateMachineStore {
         apply::remembers(&self.store(), token)
     }
 
-    fn publish_applied(&self, applied: Applied) {
-        let index = applied.index();
-        *self.shared.applied.lock() = applied;
-        self.shared.applied_index.store(index, Ordering::Release);
-        self.shared.applied_watch.send_replace(index);
+    /// The node's snapshots.
+    pub fn snapshots(&self) -> &Snapshots {
+        &self.shared.snapshots
     }
 
     /// The newest changes, for those who follow them.
@@ -320,7 +238,7 @@ impl StateMachineStore {
     /// The folder of the database that is the state now. Another one takes its place when a peer's snapshot is
     /// installed.
     pub fn dir(&self) -> PathBuf {
-        generation::folder(&self.shared.state, self.shared.generation.load().number())
+        self.shared.state.folder_of(&self.shared.state.generation.load())
     }
 
     /// Takes note of `error`, which a read of the state has met, if it tells of damage.
@@ -363,58 +281,5 @@ impl std::ops::Deref for StoreRef {
 
     fn deref(&self) -> &Store {
         self.generation.store()
-    }
-}
-
-impl RaftStateMachine<TypeConfig> for StateMachineStore {
-    type SnapshotData = SnapshotDir;
-    type SnapshotBuilder = Self;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.shared.applied.lock().clone();
-        Ok((applied.log_id, applied.membership))
-    }
-
-    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
-    where
-        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
-    {
-        self.apply_or_stand_still(entries).await
-    }
-
-    /// Puts a snapshot off while the current one is being sent: the log is purged
-    /// behind each new one, and a follower must find the log where the snapshot
-    /// that it receives ends, or it would need the next one, and so for ever. But not
-    /// past the bound that [`Self::demand_snapshot`] tells of, for a follower that
-    /// can't take a snapshot must not fill this node's disk.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
-        let is_overdue = self.shared.is_overdue.swap(false, Ordering::Relaxed);
-        let may_build = !self.tolerates_damage() && (is_overdue || !self.is_sending_snapshot());
-        (force || may_build).then(|| self.clone())
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Self {
-        self.clone()
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: SnapshotDir,
-    ) -> Result<(), io::Error> {
-        off_the_runtime(true, || self.install(meta, &snapshot))?;
-        tracing::info!(log_id = ?meta.last_log_id, "installed a snapshot from a peer");
-        Ok(())
-    }
-
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<SnapshotOf<TypeConfig, SnapshotDir>>, io::Error> {
-        let current = if self.tolerates_damage() {
-            Some(self.stand_in()?)
-        } else {
-            self.shared.snapshot.lock().clone()
-        };
-        Ok(current.map(|(meta, snapshot)| openraft::storage::Snapshot { meta, snapshot }))
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn run(upkeep: Weak<Upkeep>) {
         }
         if counted.elapsed() >= COUNT {
             let store = upkeep.node.store.clone();
-            stale_bytes = tasks::spawn_blocking(move || store.stale_bytes()).await.unwrap_or(0);
+            stale_bytes = tasks::spawn_blocking(move || store.snapshots().stale_bytes()).await.unwrap_or(0);
             counted = Instant::now();
         }
         let has = upkeep.holdings(stale_bytes);
@@ -67,7 +67,7 @@ pub(super) async fn run(upkeep: Weak<Upkeep>) {
         if retention.is_due(&has) {
             let (is_overdue, is_stale) =
                 (retention.is_overdue(has.log_bytes, &has), retention.is_stale(&has));
-            upkeep.node.store.demand_snapshot(is_overdue, is_stale);
+            upkeep.node.store.snapshots().demand(is_overdue, is_stale);
             if upkeep.node.raft.trigger().snapshot().await.is_err() {
                 return;
             }
@@ -81,7 +81,7 @@ pub(super) async fn run(upkeep: Weak<Upkeep>) {
 impl Upkeep {
     pub(super) fn holdings(&self, stale_bytes: u64) -> Holdings {
         let store = &self.node.store;
-        let snapshot = store.snapshot_index();
+        let snapshot = store.snapshots().index();
         let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
         Holdings {
             entries: applied.saturating_sub(snapshot),
@@ -157,7 +157,7 @@ impl Upkeep {
                 )));
             }
         }
-        let Some((meta, snapshot_id)) = self.node.store.current_snapshot() else {
+        let Some((meta, snapshot_id)) = self.node.store.snapshots().current() else {
             return Err(internal("the snapshot that was just built is gone".to_owned()));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);

@@ -46,7 +46,7 @@ fn stored(node: &Node, caller: &Caller, consistency: Consistency) -> (TempDir, P
 
 /// How many copies of the state there are for backups.
 fn copies(node: &Node) -> usize {
-    let entries = std::fs::read_dir(node.replica.store.snapshots_dir()).unwrap();
+    let entries = std::fs::read_dir(node.replica.store.snapshots().folder()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
 }

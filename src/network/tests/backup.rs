@@ -10,7 +10,7 @@ use crate::network::server::Patience;
 
 /// How many copies of the state lie there for backups.
 fn copies(t: &Fixture) -> usize {
-    let entries = std::fs::read_dir(t.node.replica.store.snapshots_dir()).unwrap();
+    let entries = std::fs::read_dir(t.node.replica.store.snapshots().folder()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
 }

@@ -525,11 +525,11 @@ fn a_frame_beyond_the_limit_is_refused_before_it_is_collected() {
 #[test]
 fn an_arrived_snapshot_installs_and_equals_the_sender_s_state() {
     let target = node();
-    let arrived = received(sent(Encoding::Json), Encoding::Json, target.store.snapshots_dir()).unwrap();
+    let arrived = received(sent(Encoding::Json), Encoding::Json, target.store.snapshots().folder()).unwrap();
     block_on(async { target.store.clone().install_snapshot(&arrived.meta, arrived.dir).await.unwrap() });
     assert_eq!(target.store.store().state_hash(), sample().node.store.store().state_hash());
     assert_eq!(target.store.applied_log_id(), sample().meta.last_log_id);
-    assert_eq!(fs::read_dir(target.store.snapshots_dir()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(target.store.snapshots().folder()).unwrap().count(), 1);
 }
 
 #[test]

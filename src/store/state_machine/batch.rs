@@ -2,21 +2,25 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder};
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::StateMachineStore;
 use crate::access::Rules;
 use crate::command::Outcomes;
+use crate::edge::inflight::InflightBytes;
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::mvcc::Store;
 use crate::store::applied::Applied;
 use crate::store::entry_batch::{EntryBatch, commands_of};
+use crate::store::slow::Slow;
 use crate::{LogId, TypeConfig};
 
 /// Most entries in one write batch. Large enough to amortise the batch, small
@@ -29,6 +33,51 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 const LARGE_BATCH_WRITES: usize = 256;
 /// From this many bytes of proposals on, it is too.
 const LARGE_BATCH_BYTES: usize = 512 << 10;
+
+/// Applying a batch that takes longer holds all others up, and is worth a word.
+const SLOW_APPLY: Duration = Duration::from_secs(1);
+
+/// The surroundings of apply: the log that it waits for, and the memory that its answers count in.
+#[derive(Debug)]
+pub(super) struct Applier {
+    /// The last entry that this node's own log holds on disk.
+    pub(super) durable_log: watch::Receiver<Option<LogId>>,
+    /// The end of the log when the node started.
+    replayed_to: u64,
+    /// All that is in flight on this node, which answers to writes count among.
+    inflight: Arc<InflightBytes>,
+    slow: Mutex<Slow>,
+    /// True if nothing that a mutant would apply twice is to come any more.
+    has_applied: AtomicBool,
+}
+
+impl Applier {
+    /// For a node that starts with all up to the index `applied` in its state.
+    pub(super) fn new(
+        durable_log: watch::Receiver<Option<LogId>>,
+        inflight: Arc<InflightBytes>,
+        applied: u64,
+    ) -> Self {
+        let replayed_to = durable_log.borrow().map_or(0, |end| end.index);
+        let (slow, has_applied) = (Mutex::new(Slow::above(SLOW_APPLY)), AtomicBool::new(applied == 0));
+        Self { durable_log, replayed_to, inflight, slow, has_applied }
+    }
+
+    /// Waits until this node's own log holds `log_id` on disk.
+    ///
+    /// Openraft commits an entry when a majority has it, which may be before
+    /// this node's disk does. Applied data may reach the disk at any time, so
+    /// without the wait a power loss could leave a state that knows more than
+    /// the log.
+    async fn wait_until_durable(&self, log_id: &LogId) -> io::Result<()> {
+        let mut durable = self.durable_log.clone();
+        durable
+            .wait_for(|durable| durable.as_ref() >= Some(log_id))
+            .await
+            .map(|_| ())
+            .map_err(|_| io::Error::other("the log store stopped before the entry was on disk"))
+    }
+}
 
 /// A write batch in the making, and whom to answer once it is committed.
 struct Applying<'a> {
@@ -69,31 +118,16 @@ impl StateMachineStore {
         Ok(())
     }
 
-    /// Waits until this node's own log holds `log_id` on disk.
-    ///
-    /// Openraft commits an entry when a majority has it, which may be before
-    /// this node's disk does. Applied data may reach the disk at any time, so
-    /// without the wait a power loss could leave a state that knows more than
-    /// the log.
-    async fn wait_until_durable(&self, log_id: &LogId) -> io::Result<()> {
-        let mut durable = self.shared.durable_log.clone();
-        durable
-            .wait_for(|durable| durable.as_ref() >= Some(log_id))
-            .await
-            .map(|_| ())
-            .map_err(|_| io::Error::other("the log store stopped before the entry was on disk"))
-    }
-
     async fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let Some(last) = batch.last().map(|(entry, _)| entry.log_id) else {
             return Ok(());
         };
-        self.wait_until_durable(&last).await?;
+        self.shared.applier.wait_until_durable(&last).await?;
         let (entries, bytes, begun) = (batch.len(), payload_bytes(&batch), Instant::now());
         self.pass_milestone(entries, bytes);
         off_the_runtime(is_large(&batch), || self.commit_batch(batch))?;
         let took = begun.elapsed();
-        if let Some(slow) = self.shared.slow.lock().note(took, Instant::now()) {
+        if let Some(slow) = self.shared.applier.slow.lock().note(took, Instant::now()) {
             let (count, longest) = (slow.count, slow.longest);
             tracing::warn!(%last, ?took, entries, bytes, count, ?longest, "applying is slow; all writes wait for it");
         }
@@ -102,11 +136,11 @@ impl StateMachineStore {
 
     /// Applies the entries as one write batch and only then answers.
     fn commit_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> Result<(), StorageError> {
-        let generation = self.shared.generation.load();
+        let generation = self.shared.state.generation.load();
         let store = generation.store();
         let is_followed = self.shared.recent.is_followed();
         let mut applying =
-            Applying::new(store, self.shared.applied.lock().clone(), self.rules_now(), is_followed);
+            Applying::new(store, self.shared.progress.applied.lock().clone(), self.rules_now(), is_followed);
         for (entry, responder) in batch {
             let commands = commands_of(&entry)?;
             if applying.batch.is_full_for(&commands) {
@@ -116,16 +150,16 @@ impl StateMachineStore {
             }
             if let Some(first) = commands.get(..1)
                 && Mutant::ApplyTwice.is_awake()
-                && !self.shared.has_applied.swap(true, Ordering::Relaxed)
+                && !self.shared.applier.has_applied.swap(true, Ordering::Relaxed)
             {
                 applying.batch.apply(&entry, first, false, drop)?;
             }
             let mut outcomes = Vec::with_capacity(commands.len().max(1));
             applying.batch.apply(&entry, &commands, responder.is_some(), |outcome| {
                 // Only here, where what is stored no longer depends on it.
-                outcomes.push(outcome.counted_in(&self.shared.inflight));
+                outcomes.push(outcome.counted_in(&self.shared.applier.inflight));
             })?;
-            if entry.log_id.index <= self.shared.replayed_to {
+            if entry.log_id.index <= self.shared.applier.replayed_to {
                 // The tokens ended with the process that knew them.
                 applying.batch.access.logins.clear();
             }
@@ -145,11 +179,11 @@ impl StateMachineStore {
         let revision = session.revision();
         // Before the changes that come after them can be read by anybody.
         let must_last = access.rules.is_enabled();
-        let has_new_rules = self.publish_rules(access.rules);
+        let has_new_rules = self.shared.rules.publish(access.rules);
         let committed = session.commit()?;
         if has_new_rules && must_last {
             // A node that crashes must not come back with rules from before, and serve by them.
-            self.shared.generation.load().store().flush()?;
+            self.shared.state.generation.load().store().flush()?;
         }
         self.shared.leases.apply(&committed.leases);
         self.shared.tokens.add(access.logins, Instant::now());
@@ -158,7 +192,7 @@ impl StateMachineStore {
             // A follower that came meanwhile finds it in the store.
             None => self.shared.recent.reset(revision),
         }
-        self.publish_applied(applied);
+        self.shared.progress.publish(applied);
         self.shared.counters.entries.fetch_add(entries, Ordering::Relaxed);
         self.shared.counters.batches.observe(begun.elapsed());
         // Answer only now: whoever is told of a revision must find it.

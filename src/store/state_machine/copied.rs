@@ -41,7 +41,7 @@ impl Copied {
 impl StateMachineStore {
     /// True if the state came from a peer, and nobody has [confirmed](Self::confirm_copy) it.
     pub fn is_copy(&self) -> bool {
-        self.shared.copied.is_copied.load(Ordering::Acquire)
+        self.shared.state.copied.is_copied.load(Ordering::Acquire)
     }
 
     /// Notes that the state is what replicas have that applied the log themselves.
@@ -49,7 +49,7 @@ impl StateMachineStore {
     /// # Errors
     /// When the file system refuses.
     pub fn confirm_copy(&self) -> Result<(), StorageError> {
-        let copied = &self.shared.copied;
+        let copied = &self.shared.state.copied;
         let path = copied.folder.join(NOTE);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -15,17 +15,11 @@ use std::sync::{Arc, Weak};
 use futures_util::{Stream, StreamExt as _};
 use openraft::storage::EntryResponder;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
-use super::{Origin, StateMachineStore};
-use crate::edge::inflight::InflightBytes;
-use crate::engine::EngineOptions;
+use super::StateMachineStore;
 use crate::error::StorageError;
-use crate::store::applied::Applied;
-use crate::store::data_dir::DataDir;
-use crate::store::generation;
 use crate::store::snapshot::{self, SnapshotDir};
-use crate::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::{SnapshotMeta, TypeConfig};
 
 /// Whether the state may stand still, and does.
 #[derive(Debug, Default)]
@@ -37,6 +31,13 @@ pub(super) struct Standstill {
     is_void: bool,
     /// The state that is to come from a peer, for as long as somebody waits for it.
     awaited: Mutex<Weak<Mutex<Option<String>>>>,
+}
+
+impl Standstill {
+    /// For a state that is known to be damaged. One that `is_void` stands still from the start.
+    pub(super) fn tolerated(is_void: bool) -> Self {
+        Self { is_tolerated: true, stands: AtomicBool::new(is_void), is_void, awaited: Mutex::default() }
+    }
 }
 
 /// The name of a snapshot that somebody waits for, once it is there.
@@ -51,39 +52,6 @@ impl Awaited {
 }
 
 impl StateMachineStore {
-    /// Opens the state in `data`, which is damaged, so that its node can take part in Raft until it gets another
-    /// one. If nothing of it can be read, or the log does not lead on from it, the node goes on without any, as
-    /// if all up to `committed` were applied under `membership`. Other arguments are as of [`Self::open`].
-    ///
-    /// # Errors
-    /// When the folder can't be used for another reason.
-    pub fn open_damaged(
-        data: &DataDir,
-        options: &EngineOptions,
-        durable_log: watch::Receiver<Option<LogId>>,
-        inflight: Arc<InflightBytes>,
-        (purged, committed): (Option<LogId>, Option<LogId>),
-        membership: StoredMembership,
-    ) -> Result<Self, StorageError> {
-        let options = &EngineOptions { merges: false, ..options.clone() };
-        let tolerated = Standstill { is_tolerated: true, ..Standstill::default() };
-        let opened = generation::open_current(&data.state(), options).and_then(|generation| {
-            let applied = Applied::of(generation.store())?;
-            let origin = Origin { generation, applied, standstill: tolerated };
-            Self::over(data, options, origin, durable_log.clone(), Arc::clone(&inflight))
-        });
-        match opened {
-            Ok(store) if store.applied_log_id() >= purged => return Ok(store),
-            Err(error) if !error.is_damage() => return Err(error),
-            Ok(_) | Err(_) => {}
-        }
-        let (stands, awaited) = (AtomicBool::new(true), Mutex::default());
-        let standstill = Standstill { is_tolerated: true, stands, is_void: true, awaited };
-        let generation = generation::open_void(&data.state(), options)?;
-        let applied = Applied { log_id: committed.max(purged), membership };
-        Self::over(data, options, Origin { generation, applied, standstill }, durable_log, inflight)
-    }
-
     /// True if the node has no state that anything could be read of.
     pub fn is_void(&self) -> bool {
         self.shared.standstill.is_void
@@ -117,18 +85,11 @@ impl StateMachineStore {
     /// # Errors
     /// When the file system refuses.
     pub fn keep_state(&self, meta: &SnapshotMeta, received: &SnapshotDir) -> Result<(), StorageError> {
-        let kept = snapshot::finish(received, meta, &self.shared.snapshots)?;
+        let kept = snapshot::finish(received, meta, &self.shared.snapshots.folder)?;
         if let Some(awaited) = self.shared.standstill.awaited.lock().upgrade() {
             *awaited.lock() = Some(kept.id());
         }
         Ok(())
-    }
-
-    /// Stands in for a snapshot of this state, as Raft wants one behind a log that was purged. It is empty, and sent
-    /// to nobody.
-    pub(super) fn stand_in(&self) -> Result<(SnapshotMeta, SnapshotDir), StorageError> {
-        let covers = self.shared.applied.lock().clone().into_meta();
-        Ok((covers, SnapshotDir::incoming(&self.shared.snapshots, &self.next_snapshot_name())?))
     }
 
     /// Applies `entries`, as far as the state allows it. Those that it does not are passed over, and nobody is

@@ -257,7 +257,7 @@ async fn look(
     }
     assert!(found <= end || installs.contains(&(found - 1)), "the state is ahead: {found} of {end}");
     assert!(state.last_purged_log_id <= applied, "the log was purged beyond the state");
-    let snapshot = store.current_snapshot();
+    let snapshot = store.snapshots().current();
     let covers = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
     assert!(state.last_purged_log_id <= covers, "the log was purged beyond the snapshot");
     if let Some((_, name)) = &snapshot {

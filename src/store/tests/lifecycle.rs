@@ -37,7 +37,7 @@ async fn an_empty_state_knows_nothing_and_stays_so() {
     assert_eq!(node.store.applied_log_id(), None);
     assert_eq!(node.membership().await, StoredMembership::default());
     assert_eq!(node.hash(), (1, 0));
-    assert!(node.store.current_snapshot().is_none());
+    assert!(node.store.snapshots().current().is_none());
 }
 
 #[tokio::test]
@@ -133,7 +133,7 @@ async fn leftovers_are_removed_at_a_start() {
 
     let store = reopen(&dir).unwrap();
     assert_eq!(store.applied_log_id(), Some(log_id(20)));
-    assert_eq!(store.current_snapshot().unwrap().0.last_log_id, Some(log_id(20)));
+    assert_eq!(store.snapshots().current().unwrap().0.last_log_id, Some(log_id(20)));
     assert_eq!(names(&snapshots), current);
     assert!(names(&state).iter().all(|name| ["CURRENT", "CURRENT.new", "gen-000002"].contains(&&**name)));
 }

@@ -103,7 +103,7 @@ async fn a_crashed_state_is_one_of_its_batches_and_the_log_leads_on_from_there()
         let found = store.applied_log_id();
         let index = found.map_or(0, |found| found.index);
         assert!((promised..=at_most).contains(&index), "{promised} ≤ {index} ≤ {at_most}");
-        if let Some((meta, _)) = store.current_snapshot() {
+        if let Some((meta, _)) = store.snapshots().current() {
             assert!(
                 meta.last_log_id <= found,
                 "the log was purged below a snapshot that the state is behind"

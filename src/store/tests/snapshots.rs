@@ -22,7 +22,7 @@ fn hash_in(dir: &SnapshotDir) -> (i64, u64) {
 }
 
 fn snapshots(node: &Node) -> Vec<String> {
-    names(node.store.snapshots_dir())
+    names(node.store.snapshots().folder())
 }
 
 fn state_folders(node: &Node) -> Vec<String> {
@@ -70,7 +70,7 @@ async fn what_a_snapshot_says_is_what_it_holds_while_writes_go_on() {
         reference.apply_to(at.index).await;
         assert_eq!(hash_in(&dir), reference.hash(), "at {at}");
         assert_eq!(meta.last_membership, reference.membership().await);
-        assert_eq!(node.store.current_snapshot().unwrap().0, meta);
+        assert_eq!(node.store.snapshots().current().unwrap().0, meta);
         assert_same(&dump_folder(dir.path()), &reference.dump());
         bound.store(at.index + 500, Ordering::Relaxed);
         applied.wait_for(|applied| *applied > at.index + 50).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_snapshot_is_put_off_while_the_current_one_is_being_sent() {
     // Openraft forces one when it has none to send.
     assert!(store.try_create_snapshot_builder(true).await.is_some());
     // Nor does it wait for ever for a follower that never gets to the end, each time.
-    store.demand_snapshot(true, false);
+    store.snapshots().demand(true, false);
     assert!(store.try_create_snapshot_builder(false).await.is_some());
     assert!(store.try_create_snapshot_builder(false).await.is_none());
     drop(being_sent);
@@ -134,7 +134,7 @@ async fn a_superseded_snapshot_goes_with_its_last_user() {
     assert_eq!(snapshots(&node), [second.id()]);
     drop(second);
     assert_eq!(snapshots(&node).len(), 1, "the current one stays without users");
-    assert_eq!(node.restart().store.current_snapshot().unwrap().0.last_log_id, Some(log_id(20)));
+    assert_eq!(node.restart().store.snapshots().current().unwrap().0.last_log_id, Some(log_id(20)));
 }
 
 #[tokio::test]
@@ -178,7 +178,7 @@ async fn an_installation_replaces_all_of_the_state_and_can_be_passed_on() {
     assert_same(&node.dump(), &source.dump());
     let node = node.restart();
     assert_eq!(node.store.applied_log_id(), Some(log_id(500)));
-    assert_eq!(node.store.current_snapshot().unwrap().0, meta);
+    assert_eq!(node.store.snapshots().current().unwrap().0, meta);
     assert_same(&node.dump(), &source.dump());
 }
 
@@ -331,7 +331,7 @@ async fn an_installation_that_fails_half_way_leaves_the_old_state_and_can_be_tri
         fs::remove_dir_all(copy).unwrap();
     }
     // The snapshot that it must be able to pass on can't be built.
-    let path = node.store.snapshots_dir().to_owned();
+    let path = node.store.snapshots().folder().to_owned();
     fs::rename(&path, path.with_extension("away")).unwrap();
     assert!(node.install((meta.clone(), dir.clone())).await.is_err());
     assert_eq!(node.hash(), hash);
@@ -349,7 +349,7 @@ async fn an_installation_that_fails_half_way_leaves_the_old_state_and_can_be_tri
     assert_eq!(node.hash(), source.hash());
     assert_eq!(fs::read_to_string(node.data.state().join("CURRENT")).unwrap(), "gen-000003");
     let node = node.restart();
-    assert_eq!((node.hash(), node.store.current_snapshot().unwrap().0), (source.hash(), meta));
+    assert_eq!((node.hash(), node.store.snapshots().current().unwrap().0), (source.hash(), meta));
     assert_state_folders(&node, &["CURRENT", "gen-000003"]);
 }
 
@@ -369,7 +369,7 @@ async fn a_crash_before_the_switch_leaves_the_old_state_and_a_snapshot_to_instal
     let current = node.store.clone().get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(current.meta, meta);
     node.install((current.meta, current.snapshot)).await.unwrap();
-    assert_eq!((node.hash(), node.store.current_snapshot().unwrap().0), (source.hash(), meta));
+    assert_eq!((node.hash(), node.store.snapshots().current().unwrap().0), (source.hash(), meta));
     assert_state_folders(&node, &["CURRENT", "gen-000002"]);
     assert_eq!(snapshots(&node).len(), 1);
 }
@@ -378,7 +378,7 @@ async fn a_crash_before_the_switch_leaves_the_old_state_and_a_snapshot_to_instal
 async fn a_snapshot_that_can_t_be_built_is_tried_again_while_the_node_goes_on() {
     let node = Arc::new(Node::new());
     node.apply_to(10).await;
-    let path = node.store.snapshots_dir().to_owned();
+    let path = node.store.snapshots().folder().to_owned();
     fs::rename(&path, path.with_extension("away")).unwrap();
     let building = tokio::spawn({
         let node = Arc::clone(&node);
@@ -389,21 +389,21 @@ async fn a_snapshot_that_can_t_be_built_is_tried_again_while_the_node_goes_on() 
     }
     node.apply_to(20).await;
     fs::rename(path.with_extension("away"), &path).unwrap();
-    assert!(snapshots(&node).is_empty() && node.store.current_snapshot().is_none());
+    assert!(snapshots(&node).is_empty() && node.store.snapshots().current().is_none());
     assert_eq!(building.await.unwrap().0.last_log_id, Some(log_id(20)));
 }
 
 #[tokio::test]
 async fn a_snapshot_that_keeps_much_for_itself_is_built_anew_without_new_entries() {
     let (node, (meta, first)) = snapshot_at(10).await;
-    assert_eq!(node.store.stale_bytes(), 0, "its tables are the state's");
+    assert_eq!(node.store.snapshots().stale_bytes(), 0, "its tables are the state's");
     fs::write(first.path().join("999999.sst"), [0; 1_000]).unwrap();
-    assert_eq!(node.store.stale_bytes(), 1_000);
-    node.store.demand_snapshot(false, true);
+    assert_eq!(node.store.snapshots().stale_bytes(), 1_000);
+    node.store.snapshots().demand(false, true);
     let (again, second) = node.build().await;
     assert_eq!(again, meta);
     assert_ne!(first.path(), second.path());
-    assert_eq!(node.store.stale_bytes(), 0);
+    assert_eq!(node.store.snapshots().stale_bytes(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
@@ -432,7 +432,7 @@ async fn builds_and_installations_race_and_the_newest_snapshot_stays() {
             tokio::time::sleep(Duration::from_millis(round)).await;
             node.install(built.clone()).await.unwrap();
             assert_eq!(node.hash(), source.hash());
-            assert!(node.store.current_snapshot().unwrap().0.last_log_id >= built.0.last_log_id);
+            assert!(node.store.snapshots().current().unwrap().0.last_log_id >= built.0.last_log_id);
             node.apply_to(built.0.last_log_id.unwrap().index + 50).await;
         }
         ended.store(true, Ordering::Relaxed);
@@ -478,7 +478,7 @@ async fn a_snapshot_that_can_t_be_read_at_a_start_is_dropped_and_no_older_one_ta
         let dir = node.close();
         damage(&newest);
         let node = Node::in_folder(dir);
-        assert!(node.store.current_snapshot().is_none());
+        assert!(node.store.snapshots().current().is_none());
         assert!(snapshots(&node).is_empty());
         assert_eq!(node.hash(), hash);
         assert_eq!(node.build().await.0.last_log_id, Some(log_id(20)));

@@ -28,7 +28,7 @@ impl Integrity {
     /// the whole snapshot.
     pub(super) async fn has_ground(&self) -> bool {
         let (store, purged) = (self.node.store.clone(), self.node.log.purged());
-        let looking = tasks::spawn_blocking(move || store.leads_on_from(purged));
+        let looking = tasks::spawn_blocking(move || store.snapshots().leads_on_from(purged));
         looking.await.unwrap_or(false)
     }
 
