@@ -32,7 +32,7 @@ pub(super) async fn run(members: Weak<Members>, transport: Transport, mut view: 
     let mut outside = BTreeSet::new();
     loop {
         let strangers = tokio::select! {
-            strangers = transport.strangers() => strangers,
+            strangers = transport.contacts().strangers() => strangers,
             _ = view.wait_for(|_| false) => return,
         };
         let Some(members) = members.upgrade() else { return };

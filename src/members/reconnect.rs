@@ -20,10 +20,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub(super) async fn run(transport: Transport, mut view: watch::Receiver<View>) {
     // Nothing but the end of Raft ends this wait.
     while tokio::time::timeout(PAUSE, view.wait_for(|_| false)).await.is_err() {
-        for peer in transport.unreachable() {
+        for peer in transport.contacts().unreachable() {
             let addr = view.borrow().membership.get_node(&peer).map(|member| member.addr.clone());
             let Some(addr) = addr else {
-                transport.forget(peer);
+                transport.contacts().forget(peer);
                 continue;
             };
             let call = transport.call_as(

@@ -183,7 +183,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let sending =
             snapshot_sender::send(transport, target, &self.addr, vote, snapshot, pace, cancel.as_mut());
         let error = match sending.await {
-            Err(error) if !matches!(error, StreamingError::Closed(_)) && transport.reaches(target) => error,
+            Err(error)
+                if !matches!(error, StreamingError::Closed(_)) && transport.contacts().reaches(target) =>
+            {
+                error
+            }
             // A peer that is not there is looked for all the time.
             other => return other,
         };

@@ -14,6 +14,7 @@
 pub mod append_stream;
 pub mod carrier;
 pub mod connection;
+pub mod contacts;
 pub mod factory;
 pub mod forward;
 pub mod inbound;

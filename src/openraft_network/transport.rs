@@ -3,7 +3,6 @@
 //! Knows addresses, headers, deadlines and status codes; knows nothing of what
 //! the messages mean. Every call has a deadline.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,12 +14,11 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use super::carrier::AnswerBody;
 use super::carrier::Carrier;
-use super::inbound::Refusal;
+use super::contacts::Contacts;
 use super::traffic::{Exchange, PeerFigures, Traffic};
 use super::wire::{
     BINARY, Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES,
@@ -131,19 +129,12 @@ struct Inner {
     authorization: Option<HeaderValue>,
     encoding: Encoding,
     carrier: Carrier,
-    /// Peers that could not be reached when last tried.
-    down: Mutex<BTreeSet<NodeId>>,
+    contacts: Contacts,
     traffic: Traffic,
     /// Followers that have not got as far in the log are sent no more of it.
     give_up_behind: AtomicU64,
     /// True if no peer is to get a copy of this node's state.
     withholds_snapshots: AtomicBool,
-    /// Peers that said that they belong to no cluster.
-    strangers: Mutex<BTreeSet<NodeId>>,
-    /// Told when there is another of them.
-    stranger: Notify,
-    /// Peers that have left the cluster and gone on as another one, each with its words.
-    departed: Mutex<BTreeMap<NodeId, String>>,
     /// Has the members' key, without a secret of the operator's.
     store: OnceLock<StateMachineStore>,
     /// The address at which peers reach this node.
@@ -179,13 +170,10 @@ impl Transport {
                 authorization,
                 encoding,
                 carrier,
-                down: Mutex::default(),
+                contacts: Contacts::default(),
                 traffic: Traffic::default(),
                 give_up_behind: AtomicU64::new(0),
                 withholds_snapshots: AtomicBool::new(false),
-                strangers: Mutex::default(),
-                stranger: Notify::new(),
-                departed: Mutex::default(),
                 store: OnceLock::new(),
                 addr: OnceLock::new(),
                 heard: Mutex::default(),
@@ -240,6 +228,11 @@ impl Transport {
         self.inner.traffic.with(peer)
     }
 
+    /// The findings of calls so far: which peers are away, or outside of the cluster.
+    pub fn contacts(&self) -> &Contacts {
+        &self.inner.contacts
+    }
+
     /// The traffic between this node and each peer.
     pub fn figures(&self) -> Vec<(NodeId, PeerFigures)> {
         self.inner.traffic.read()
@@ -271,11 +264,6 @@ impl Transport {
 
     pub(super) fn withholds_snapshots(&self) -> bool {
         self.inner.withholds_snapshots.load(Ordering::Relaxed)
-    }
-
-    /// True if the peer could be reached when last tried.
-    pub(super) fn reaches(&self, target: NodeId) -> bool {
-        !self.inner.down.lock().contains(&target)
     }
 
     /// Starts a POST and returns once the peer's response head is here.
@@ -317,15 +305,15 @@ impl Transport {
         let response = inner.carrier.send(purpose, request).await.map_err(|lost| {
             self.exchange(target).failed();
             if lost.is_unseen {
-                self.note_reachable(target, addr, Err(&lost.reason));
+                inner.contacts.note_reachable(target, addr, Err(&lost.reason));
                 CallError::Unreachable { target, addr: addr.to_owned(), reason: lost.reason }
             } else {
                 broken(lost.reason)
             }
         })?;
-        self.note_reachable(target, addr, Ok(()));
+        inner.contacts.note_reachable(target, addr, Ok(()));
         if response.status() == StatusCode::OK {
-            inner.departed.lock().remove(&target);
+            inner.contacts.note_answer(target);
             return Ok(response);
         }
         let status = response.status();
@@ -333,65 +321,8 @@ impl Transport {
             Ok(body) => words_of(&body.to_bytes()),
             Err(error) => (None, error.to_string()),
         };
-        if code.as_deref() == Some(Refusal::NO_CLUSTER) && target != ANY_NODE {
-            inner.strangers.lock().insert(target);
-            inner.stranger.notify_one();
-        }
-        if code.as_deref() == Some(Refusal::LEFT)
-            && inner.departed.lock().insert(target, message.clone()).is_none()
-        {
-            tracing::error!(node = target, addr, "{message}");
-        }
+        inner.contacts.note_refusal(target, addr, code.as_deref(), &message);
         Err(CallError::Refused { target, addr: addr.to_owned(), status, code, message })
-    }
-
-    /// The words of a peer that has left the cluster and gone on as another one, if there is one.
-    pub fn departed(&self) -> Option<String> {
-        self.inner.departed.lock().values().next().cloned()
-    }
-
-    /// Waits for peers that said that they belong to no cluster; each is named once for
-    /// each time that it did, or for several.
-    ///
-    /// # Cancel safety
-    /// May be dropped and called again, by one task.
-    pub async fn strangers(&self) -> BTreeSet<NodeId> {
-        loop {
-            let strangers = std::mem::take(&mut *self.inner.strangers.lock());
-            if !strangers.is_empty() {
-                return strangers;
-            }
-            self.inner.stranger.notified().await;
-        }
-    }
-
-    /// Logs a peer's going and coming, once each: who retries many times a second
-    /// must not fill the log.
-    fn note_reachable(&self, target: NodeId, addr: &str, reachable: Result<(), &str>) {
-        if target == ANY_NODE {
-            return;
-        }
-        let mut down = self.inner.down.lock();
-        match reachable {
-            Ok(()) if down.remove(&target) => {
-                tracing::info!(node = target, addr, "a peer is reachable again");
-            }
-            Err(reason) if down.insert(target) => {
-                tracing::warn!(node = target, addr, reason, "a peer can't be reached");
-            }
-            Ok(()) | Err(_) => {}
-        }
-    }
-
-    /// The peers that could not be reached when last tried.
-    pub fn unreachable(&self) -> Vec<NodeId> {
-        self.inner.down.lock().iter().copied().collect()
-    }
-
-    /// Takes no interest any more in whether `peer` can be reached.
-    pub fn forget(&self, peer: NodeId) {
-        self.inner.down.lock().remove(&peer);
-        self.inner.departed.lock().remove(&peer);
     }
 
     /// Sends one message and reads the whole answer, both within `deadline`.

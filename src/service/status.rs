@@ -122,7 +122,7 @@ impl Service {
             certificate_days: self.stats.certificate_days.get().map(|days| days()),
             damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
-            superseded: self.node.transport.departed(),
+            superseded: self.node.transport.contacts().departed(),
         }
     }
 
