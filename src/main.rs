@@ -110,7 +110,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         Err(refusal) => return tell(refusal.code, &refusal.message),
     };
     let Launch { config, outputs, notes, forces_new_cluster } = launch;
-    if let Err(error) = telemetry::init_at(&outputs, config.log_format, &config.log_filter) {
+    if let Err(error) = telemetry::init_at(&outputs, config.logging.log_format, &config.logging.log_filter) {
         return fail(FAILED, &error);
     }
     for note in notes {
@@ -136,7 +136,7 @@ fn serve(args: ServeArgs) -> ExitCode {
         Err(error @ ConfigError::Value { option: "auth_token", .. }) => return fail(FAILED, &error),
         Err(error) => return fail(USAGE, &error),
     };
-    if let Err(error) = telemetry::init(config.log_format, &config.log_filter) {
+    if let Err(error) = telemetry::init(config.logging.log_format, &config.logging.log_filter) {
         return fail(USAGE, &error);
     }
     run(&config)
@@ -266,7 +266,8 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
     if matches!(end, End::Told(_)) {
         supervisor::tell(News::Stopping);
     }
-    let stopped = supervisor::attend(tokio::time::timeout(config.shutdown_timeout, node.stop())).await;
+    let stopped =
+        supervisor::attend(tokio::time::timeout(config.serving.shutdown_timeout, node.stop())).await;
     if matches!(end, End::Rebuilds) {
         start_again(config, signals).await;
     }

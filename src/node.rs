@@ -76,11 +76,11 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     }
     let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
     let links = Links::load(config, &data, connections.most())?;
-    let runtime = threads("kvorum-raft", config.raft_workers)?;
+    let runtime = threads("kvorum-raft", config.raft.raft_workers)?;
     runtime.block_on(rebuild::begin(config, &data, &links))?;
     let listeners = Listeners::bind(config)?;
     let addrs = Addrs {
-        advertise: advertised(&config.advertise_addr, listeners.peer_addr()?),
+        advertise: advertised(&config.network.advertise_addr, listeners.peer_addr()?),
         http: listeners.http_addr()?,
         grpc: listeners.grpc_addr()?,
     };
@@ -282,9 +282,9 @@ fn shares(config: &Config) -> Result<Shares, StartError> {
     // A listener for peers has as many threads of its own.
     let listeners = match &config.etcd {
         Some(etcd) => usize::from(etcd.serves_http) + etcd.peers.len(),
-        None => 1 + usize::from(config.peer_addr.is_some()),
+        None => 1 + usize::from(config.network.peer_addr.is_some()),
     };
-    let threads = config.http_workers * listeners;
+    let threads = config.serving.http_workers * listeners;
     let least = descriptors::least(threads);
     if limit < least {
         return Err(StartError::OpenFiles { limit, least });
@@ -313,22 +313,22 @@ fn advertised(configured: &str, bound: SocketAddr) -> String {
 /// operator names.
 fn origins(config: &Config) -> Origins {
     let addrs = [
-        Some(&config.http_addr),
-        Some(&config.advertise_addr),
-        config.peer_addr.as_ref(),
-        config.grpc_addr.as_ref(),
+        Some(&config.network.http_addr),
+        Some(&config.network.advertise_addr),
+        config.network.peer_addr.as_ref(),
+        config.network.grpc_addr.as_ref(),
     ];
     let machine = rustix::system::uname();
     let machine = machine.nodename().to_str().ok();
     let urls = config.etcd.iter().flat_map(|etcd| &etcd.card.client_urls).map(|url| place_of(url));
     let names = addrs.into_iter().flatten().map(String::as_str).chain(machine).chain(urls);
-    Origins::new(names, &config.allowed_hosts, &config.allowed_origins)
+    Origins::new(names, &config.serving.allowed_hosts, &config.serving.allowed_origins)
 }
 
 /// The same on the port where all members serve the console, whose pages call the others too.
 fn with_consoles(origins: &Origins, config: &Config, service: &Arc<Service>) -> Arc<Origins> {
     let origins = origins.clone();
-    if config.console == ConsoleMode::Off {
+    if config.serving.console == ConsoleMode::Off {
         return Arc::new(origins);
     }
     let service = service.clone();
@@ -350,21 +350,21 @@ fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: A
 fn grpc_options(config: &Config, connections: Arc<Connections>) -> ServerOptions {
     ServerOptions {
         connections,
-        shutdown_timeout: config.shutdown_timeout.saturating_sub(RESIGN_TIMEOUT),
+        shutdown_timeout: config.serving.shutdown_timeout.saturating_sub(RESIGN_TIMEOUT),
         ..ServerOptions::default()
     }
 }
 
 fn http_options(config: &Config, connections: Arc<Connections>, origins: Arc<Origins>) -> HttpOptions {
     HttpOptions {
-        workers: config.http_workers,
+        workers: config.serving.http_workers,
         traffic: Arc::default(),
         connections,
         origins,
-        console: config.console,
+        console: config.serving.console,
         acceptor: Arc::default(),
         request_timeout: config.limits.request_timeout,
-        shutdown_timeout: config.shutdown_timeout.saturating_sub(RESIGN_TIMEOUT),
+        shutdown_timeout: config.serving.shutdown_timeout.saturating_sub(RESIGN_TIMEOUT),
     }
 }
 

@@ -157,17 +157,17 @@ pub async fn start_replica(
     fatal: FatalHook,
     runtime: Handle,
 ) -> Result<Replica, StartError> {
-    let space = Arc::new(Space::open(data.root(), config.disk_reserve_bytes)?);
+    let space = Arc::new(Space::open(data.root(), config.storage.disk_reserve_bytes)?);
     space.make_room()?;
     let buffer = |share, wanted: usize| usize::try_from(space.part(share, wanted as u64)).unwrap_or(wanted);
     let defaults = LogOptions::default();
     let log_options = LogOptions {
-        cache_bytes: config.log_cache_bytes,
+        cache_bytes: config.storage.log_cache_bytes,
         write_buffer_bytes: buffer(LOG_BUFFER_SHARE, defaults.write_buffer_bytes),
         ..defaults
     };
-    let write_buffer_bytes = buffer(STATE_BUFFER_SHARE, config.write_buffer_bytes);
-    let engine = EngineOptions::of(config.block_cache_bytes, write_buffer_bytes);
+    let write_buffer_bytes = buffer(STATE_BUFFER_SHARE, config.storage.write_buffer_bytes);
+    let engine = EngineOptions::of(config.storage.block_cache_bytes, write_buffer_bytes);
     let log = open_log(&data, &addrs.advertise, &engine, log_options, fatal).await?;
     let inflight = InflightBytes::new(config.limits.max_inflight_bytes);
     let store = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
@@ -176,8 +176,8 @@ pub async fn start_replica(
         return Err(StartError::OldRelease { level, known: config.feature_level });
     }
 
-    let secret = config.cluster_secret.as_ref().map(|secret| secret.expose().to_owned());
-    let encoding = match config.peer_encoding {
+    let secret = config.security.secret().map(str::to_owned);
+    let encoding = match config.raft.peer_encoding {
         PeerEncoding::Binary => Encoding::Binary,
         PeerEncoding::Json => Encoding::Json,
     };
@@ -202,9 +202,9 @@ pub async fn start_replica(
     let stand = move |may| standing.runtime_config().elect(may);
     let suffrage = Suffrage::new(Arc::clone(&data), log.durable(), runtime.clone(), stand)?;
 
-    let signed_tokens = SignedTokens::of_options(&config.auth_token);
+    let signed_tokens = SignedTokens::of_options(&config.security.auth_token);
     let signed_tokens = signed_tokens.map_err(|error| StartError::Config(error.to_string()))?;
-    let gate = Gate::open(config.id, &config.limits, &inflight, config.access_log.as_deref())?;
+    let gate = Gate::open(config.id, &config.limits, &inflight, config.logging.access_log.as_deref())?;
     let node = LocalNode {
         config: config.clone(),
         addrs,
@@ -216,7 +216,7 @@ pub async fn start_replica(
         suffrage: suffrage.clone(),
         transport: transport.clone(),
         runtime: runtime.clone(),
-        soundness: Soundness::of(&data, config.compare_interval.is_some()),
+        soundness: Soundness::of(&data, config.storage.compare_interval.is_some()),
         scans: Scans::default(),
     };
     let service = Service::start(node, gate, signed_tokens);
@@ -236,7 +236,7 @@ async fn open_state(
     inflight: Arc<InflightBytes>,
 ) -> Result<StateMachineStore, StartError> {
     let damaged =
-        Rebuilding::last(data).filter(|last| last.is_due(data) && config.compare_interval.is_some());
+        Rebuilding::last(data).filter(|last| last.is_due(data) && config.storage.compare_interval.is_some());
     let purged = log.purged();
     let Some(damaged) = damaged else {
         let store = StateMachineStore::open(data, engine, log.durable(), inflight)?;
@@ -285,26 +285,26 @@ async fn open_log(
 fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     // The log waits for the archive, of which Raft knows nothing: the service has it purged then.
-    let entries_to_keep = if config.archive.is_some() { u64::MAX } else { config.log_entries_to_keep };
+    let entries_to_keep = if config.archive.is_some() { u64::MAX } else { config.raft.log_entries_to_keep };
     #[cfg_attr(not(feature = "simulation"), expect(unused_mut, reason = "only a simulation spoils it"))]
     let mut raft = RaftConfig {
         cluster_name: "kvorum".to_owned(),
-        heartbeat_interval: millis(config.heartbeat_interval),
-        election_timeout_min: millis(config.election_timeout_min),
-        election_timeout_max: millis(config.election_timeout_max),
+        heartbeat_interval: millis(config.raft.heartbeat_interval),
+        election_timeout_min: millis(config.raft.election_timeout_min),
+        election_timeout_max: millis(config.raft.election_timeout_max),
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         // The service asks for them: by bytes too.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: entries_to_keep,
         // A larger batch would keep more than was asked for.
-        purge_batch_size: config.log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
+        purge_batch_size: config.raft.log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
         enable_pre_vote: Some(true),
         // A restarted leader that resumed its term could give a log id that it
         // lost with an unsynced tail to another entry.
         enable_leader_restore: Some(Mutant::LeaderRestore.is_awake()),
         // How often a leader that lost its majority looks for it again: its lease has
         // ended by then, and the others had the time of an election.
-        quorum_loss_probe_interval: Some(2 * millis(config.election_timeout_max)),
+        quorum_loss_probe_interval: Some(2 * millis(config.raft.election_timeout_max)),
         ..RaftConfig::default()
     };
     #[cfg(feature = "simulation")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvorum_archive::Key;
 
-use super::{ConfigError, Options, required, within};
+use super::{ConfigError, Options, named};
 
 const DAY_SECONDS: u64 = 24 * 3_600;
 
@@ -29,10 +29,8 @@ pub struct ArchiveConfig {
 impl ArchiveConfig {
     /// The archive that the options ask for, if they do. Reads the key, and nothing of the target.
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
-        let seconds = required("backup_interval_seconds", options.backup_interval_seconds)?;
-        within("backup_interval_seconds", seconds, 1..=3_600)?;
-        let days = required("backup_keep_days", options.backup_keep_days)?;
-        within("backup_keep_days", days, 1..=36_500)?;
+        let seconds = named!(options.backup_interval_seconds).within(1..=3_600)?;
+        let days = named!(options.backup_keep_days).within(1..=36_500)?;
         let Some(target) = &options.backup_to else {
             return match &options.backup_key_file {
                 Some(path) => {

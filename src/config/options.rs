@@ -386,7 +386,7 @@ pub enum PeerEncoding {
     Json,
 }
 
-/// The things that web pages may do which a node serves: its console, and the page to try the API with.
+/// The rights of the web pages that a node serves: its console, and the page to try the API with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsoleMode {
@@ -481,6 +481,12 @@ impl Serialize for Secret {
 pub struct ByteSize(pub u64);
 
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+
+impl From<ByteSize> for u64 {
+    fn from(size: ByteSize) -> Self {
+        size.0
+    }
+}
 
 impl FromStr for ByteSize {
     type Err = String;

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use clap::builder::Resettable;
 use clap::{Args, Command, FromArgMatches};
 
+use super::network::clients_share;
+use super::raft::rafts_share;
 use super::*;
 
 const SAMPLE: &str = include_str!("../../config/kvorum.toml");
@@ -108,9 +111,9 @@ fn help_and_manual_name_every_default() {
 fn defaults_make_a_whole_configuration() {
     let config = load(&[]).expect("the defaults are valid");
     assert_eq!(config, Config::with_defaults(1, "/data"));
-    assert_eq!(config.advertise_addr, "127.0.0.1:21001");
+    assert_eq!(config.network.advertise_addr, "127.0.0.1:21001");
     assert_eq!(config.limits, Limits::default());
-    assert!(config.http_workers >= 1 && config.raft_workers >= 1);
+    assert!(config.serving.http_workers >= 1 && config.raft.raft_workers >= 1);
 }
 
 #[test]
@@ -126,7 +129,7 @@ fn flag_wins_over_file_and_file_over_default() {
     assert_eq!(config.id, 1);
     assert_eq!(config.limits.max_key_bytes, 1024);
     assert_eq!(config.limits.max_page_keys, 77);
-    assert_eq!(config.raft_workers, 3);
+    assert_eq!(config.raft.raft_workers, 3);
     assert_eq!(config.limits.max_page_bytes, 4 << 20);
 }
 
@@ -221,8 +224,8 @@ fn a_node_that_joins_is_told_to_choose_an_id_that_is_free() {
     let message = Config::load(args(&join)).expect_err("no id").to_string();
     assert!(message.starts_with("id is not set: ") && message.contains("kvorum member list"), "{message}");
     let config = load(&["--join", "kv1:21001,kv2:21001", "--join-as", "learner"]).expect("valid");
-    assert_eq!(config.join, ["kv1:21001", "kv2:21001"]);
-    assert_eq!(config.join_as, JoinAs::Learner);
+    assert_eq!(config.network.join, ["kv1:21001", "kv2:21001"]);
+    assert_eq!(config.network.join_as, JoinAs::Learner);
 }
 
 #[test]
@@ -288,30 +291,33 @@ fn wildcard_address_needs_an_address_to_advertise() {
         let message = refusal(&["--http-addr", wildcard]);
         assert!(message.contains(wildcard) && message.contains("set advertise_addr"), "{message}");
         let config = load(&["--http-addr", wildcard, "--advertise-addr", "node1:21001"]).expect("valid");
-        assert_eq!((config.http_addr.as_str(), config.advertise_addr.as_str()), (wildcard, "node1:21001"));
+        assert_eq!(
+            (config.network.http_addr.as_str(), config.network.advertise_addr.as_str()),
+            (wildcard, "node1:21001")
+        );
     }
     let config = load(&["--http-addr", "0.0.0.0:21001", "--peer-addr", "10.0.0.1:21002"]).expect("valid");
-    assert_eq!(config.advertise_addr, "10.0.0.1:21002");
+    assert_eq!(config.network.advertise_addr, "10.0.0.1:21002");
 }
 
 #[test]
 fn files_for_clients_cover_peers_on_the_same_port() {
     let files = ["--cert-file", "/c", "--key-file", "/k", "--trusted-ca-file", "/ca", "--client-cert-auth"];
     let identity = TlsIdentity::Files { cert_file: "/c".into(), key_file: "/k".into() };
-    let tls = load(&files).expect("valid").tls;
+    let tls = load(&files).expect("valid").security.tls;
     assert!(tls.clients.names_users && !tls.peers.names_users);
     for side in [&tls.clients, &tls.peers] {
         assert_eq!((&side.identity, side.trusted_ca_file.as_deref()), (&identity, Some(Path::new("/ca"))));
     }
     let apart = [&files[..], &["--peer-addr", "10.0.0.1:21002"]].concat();
-    assert!(!load(&apart).expect("valid").tls.peers.is_on());
+    assert!(!load(&apart).expect("valid").security.tls.peers.is_on());
     let secret = ["--cluster-secret", "hush"];
     let own = [&files[..], &secret, &["--peer-cert-file", "/pc", "--peer-key-file", "/pk"]].concat();
-    let peers = load(&own).expect("valid").tls.peers;
+    let peers = load(&own).expect("valid").security.tls.peers;
     assert_eq!(peers.identity, TlsIdentity::Files { cert_file: "/pc".into(), key_file: "/pk".into() });
     assert_eq!(peers.trusted_ca_file, None, "an authority for clients signs no members");
     let made = [&["--auto-tls", "--trusted-ca-file", "/ca"][..], &secret].concat();
-    let made = load(&made).expect("valid").tls;
+    let made = load(&made).expect("valid").security.tls;
     assert_eq!((made.peers.identity, made.peers.trusted_ca_file), (TlsIdentity::Own, None));
 }
 
@@ -339,11 +345,14 @@ fn where_clients_need_certificates_nobody_speaks_as_a_node_without() {
 #[test]
 fn switches_are_given_alone_or_with_a_value() {
     for (flag, is_on) in [("--auto-tls", true), ("--auto-tls=true", true), ("--auto-tls=false", false)] {
-        assert_eq!(load(&[flag]).expect("valid").tls.clients.is_on(), is_on, "{flag}");
+        assert_eq!(load(&[flag]).expect("valid").security.tls.clients.is_on(), is_on, "{flag}");
     }
-    let given = load(&["--auto-tls", "--cert-file", "/c", "--key-file", "/k"]).expect("valid").tls;
+    let given = load(&["--auto-tls", "--cert-file", "/c", "--key-file", "/k"]).expect("valid").security.tls;
     assert_ne!(given.clients.identity, TlsIdentity::Own, "a certificate that is given counts");
-    assert_eq!(load(&["--tls-min-version", "TLS1.3"]).expect("valid").tls.min_version, TlsVersion::Tls13);
+    assert_eq!(
+        load(&["--tls-min-version", "TLS1.3"]).expect("valid").security.tls.min_version,
+        TlsVersion::Tls13
+    );
 }
 
 #[test]
@@ -391,7 +400,7 @@ fn options_of_tls_that_lack_another_one_name_it() {
 #[test]
 fn the_list_of_revoked_nodes_has_two_names_and_is_given_by_one() {
     let tls = ["--peer-cert-file", "/c", "--peer-key-file", "/k", "--peer-trusted-ca-file", "/ca"];
-    let list = |flags: &[&str]| load(&[&tls[..], flags].concat()).expect("valid").tls.peers.crl_file;
+    let list = |flags: &[&str]| load(&[&tls[..], flags].concat()).expect("valid").security.tls.peers.crl_file;
     let names = ["peer_client_crl_file", "peer_crl_file"];
     for name in names {
         let (_dir, path) = file(&format!("{name} = \"/of-the-file\"\n"));
@@ -408,18 +417,18 @@ fn the_list_of_revoked_nodes_has_two_names_and_is_given_by_one() {
 #[test]
 fn peer_address_equal_to_http_address_is_the_same_as_none() {
     let config = load(&["--peer-addr", "127.0.0.1:21001"]).expect("valid");
-    assert_eq!(config.peer_addr, None);
+    assert_eq!(config.network.peer_addr, None);
 }
 
 #[test]
 fn snapshot_rate_of_zero_is_no_bound() {
     let config = load(&["--snapshot-rate-bytes-per-second", "0"]).expect("valid");
-    assert_eq!(config.snapshot_rate_bytes_per_second, None);
+    assert_eq!(config.raft.snapshot_rate_bytes_per_second, None);
 }
 
 #[test]
 fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
-    let kept = |flags: &[&str]| load(flags).expect("valid").kept_history;
+    let kept = |flags: &[&str]| load(flags).expect("valid").storage.kept_history;
     assert_eq!(kept(&[]), Some(KeptHistory::MILD));
     let time = |seconds| Some(KeptHistory { time: Duration::from_secs(seconds), revisions: 0 });
     for (retention, expected) in [
@@ -532,7 +541,7 @@ fn limits_of_rate_are_tables_in_the_file_and_texts_elsewhere() {
 fn secret_is_read_from_its_file_without_the_newline() {
     let (_dir, path) = file("s3cret-of-the-cluster\n");
     let config = load(&["--cluster-secret-file", &path]).expect("valid");
-    assert_eq!(config.cluster_secret.as_ref().map(Secret::expose), Some("s3cret-of-the-cluster"));
+    assert_eq!(config.security.secret(), Some("s3cret-of-the-cluster"));
     assert!(!format!("{config:?}").contains("s3cret"));
 }
 
@@ -543,7 +552,7 @@ fn secret_in_the_data_folder_is_found_and_loses_to_every_other() {
     let folder = dir.path().to_str().expect("the path is UTF-8");
     let secret = |flags: &[&str]| {
         let flags = [&["--id", "1", "--data-dir", folder], flags].concat();
-        let secret = Config::load(args(&flags)).expect("valid").cluster_secret;
+        let secret = Config::load(args(&flags)).expect("valid").security.cluster_secret;
         secret.map(|secret| secret.expose().to_owned())
     };
     assert_eq!(secret(&[]).as_deref(), Some("of-the-folder"));
@@ -554,10 +563,10 @@ fn secret_in_the_data_folder_is_found_and_loses_to_every_other() {
 fn hosts_and_origins_are_lists_and_checked() {
     let flags = ["--allowed-hosts", "kv.example.com,kv", "--allowed-origins", "https://a.example,*"];
     let config = load(&flags).expect("valid");
-    assert_eq!(config.allowed_hosts, ["kv.example.com", "kv"]);
-    assert_eq!(config.allowed_origins, ["https://a.example", "*"]);
+    assert_eq!(config.serving.allowed_hosts, ["kv.example.com", "kv"]);
+    assert_eq!(config.serving.allowed_origins, ["https://a.example", "*"]);
     let (_dir, path) = file("allowed_hosts = [\"of-the-file\"]\n");
-    assert_eq!(load(&["--config", &path]).expect("valid").allowed_hosts, ["of-the-file"]);
+    assert_eq!(load(&["--config", &path]).expect("valid").serving.allowed_hosts, ["of-the-file"]);
     for (option, value) in [
         ("--allowed-hosts", "kv.example.com:21001"),
         ("--allowed-hosts", "https://kv.example.com"),
@@ -575,7 +584,7 @@ fn secret_and_secret_file_together_are_refused_but_a_flag_replaces_the_file_key(
 
     let (_dir, path) = file("cluster_secret_file = \"/no/such/file\"\n");
     let config = load(&["--config", &path, "--cluster-secret", "from-the-flag"]).expect("valid");
-    assert_eq!(config.cluster_secret.as_ref().map(Secret::expose), Some("from-the-flag"));
+    assert_eq!(config.security.secret(), Some("from-the-flag"));
 }
 
 #[test]

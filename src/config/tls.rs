@@ -1,9 +1,9 @@
 //! The certificates of a node as they are configured: which options belong together, and whom each
 //! file is for. No file is read here.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::{ConfigError, Options, TlsVersion, required, within};
+use super::{ConfigError, Named, Options, TlsVersion, named};
 
 /// The TLS of a node's links.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,56 +61,38 @@ impl TlsSide {
     }
 }
 
-/// The options of one side, with their names.
-struct Given<'a> {
-    cert_file: (&'static str, &'a Option<PathBuf>),
-    key_file: (&'static str, &'a Option<PathBuf>),
-    auto: Option<bool>,
-}
-
-impl Given<'_> {
-    fn identity(self) -> Result<TlsIdentity, ConfigError> {
-        let alone = |(option, path): (_, &Path), other| {
-            let bound = format!("{other} is not set; set both, as a certificate and its key belong together");
-            Err(ConfigError::value(option, path.display(), bound))
+impl TlsIdentity {
+    /// The identity that the options of one side give it.
+    fn of(cert: Named<PathBuf>, key: Named<PathBuf>, auto: Option<bool>) -> Result<Self, ConfigError> {
+        let (given, path, missing) = match (cert.value, key.value) {
+            (Some(cert_file), Some(key_file)) => return Ok(Self::Files { cert_file, key_file }),
+            (None, None) => return Ok(if auto == Some(true) { Self::Own } else { Self::None }),
+            (Some(path), None) => (cert.option, path, key.option),
+            (None, Some(path)) => (key.option, path, cert.option),
         };
-        match ((self.cert_file.0, self.cert_file.1), (self.key_file.0, self.key_file.1)) {
-            ((_, Some(cert_file)), (_, Some(key_file))) => {
-                Ok(TlsIdentity::Files { cert_file: cert_file.clone(), key_file: key_file.clone() })
-            }
-            ((option, Some(path)), (other, None)) | ((other, None), (option, Some(path))) => {
-                alone((option, path), other)
-            }
-            ((_, None), (_, None)) if self.auto == Some(true) => Ok(TlsIdentity::Own),
-            ((_, None), (_, None)) => Ok(TlsIdentity::None),
-        }
+        let bound = format!("{missing} is not set; set both, as a certificate and its key belong together");
+        Err(ConfigError::value(given, path.display(), bound))
     }
 }
 
 impl Tls {
     /// `shares_a_port` says that clients and peers come to the same one.
     pub(super) fn from_options(options: &Options, shares_a_port: bool) -> Result<Self, ConfigError> {
-        let years = required("self_signed_cert_validity", options.self_signed_cert_validity)?;
-        within("self_signed_cert_validity", years, 1..=100)?;
+        let years = named!(options.self_signed_cert_validity).within(1..=100)?;
         let clients = clients(options)?;
         let peers = peers(options, shares_a_port.then_some(&clients))?;
         Ok(Self {
             clients,
             peers,
-            min_version: required("tls_min_version", options.tls_min_version)?,
+            min_version: named!(options.tls_min_version).required()?,
             self_signed_years: years as u32,
         })
     }
 }
 
 fn clients(options: &Options) -> Result<TlsSide, ConfigError> {
-    let given = Given {
-        cert_file: ("cert_file", &options.cert_file),
-        key_file: ("key_file", &options.key_file),
-        auto: options.auto_tls,
-    };
     let side = TlsSide {
-        identity: given.identity()?,
+        identity: TlsIdentity::of(named!(options.cert_file), named!(options.key_file), options.auto_tls)?,
         trusted_ca_file: options.trusted_ca_file.clone(),
         crl_file: options.client_crl_file.clone(),
         names_users: options.client_cert_auth == Some(true),
@@ -138,11 +120,7 @@ fn clients(options: &Options) -> Result<TlsSide, ConfigError> {
 /// `clients` are met on the same port, if they are given. Their files then serve for whatever has no
 /// file of its own, so that one set covers everything.
 fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, ConfigError> {
-    let given = Given {
-        cert_file: ("peer_cert_file", &options.peer_cert_file),
-        key_file: ("peer_key_file", &options.peer_key_file),
-        auto: options.peer_auto_tls,
-    };
+    let (cert, key) = (named!(options.peer_cert_file), named!(options.peer_key_file));
     let (crl_option, crl_file) = match (&options.peer_client_crl_file, &options.peer_crl_file) {
         (Some(_), Some(path)) => {
             let bound = "peer_client_crl_file is set too, which is the same; set one of the two";
@@ -152,7 +130,7 @@ fn peers(options: &Options, clients: Option<&TlsSide>) -> Result<TlsSide, Config
         (path, None) => ("peer_client_crl_file", path.as_ref()),
     };
     let mut side = TlsSide {
-        identity: given.identity()?,
+        identity: TlsIdentity::of(cert, key, options.peer_auto_tls)?,
         trusted_ca_file: options.peer_trusted_ca_file.clone(),
         crl_file: crl_file.cloned(),
         names_users: false,

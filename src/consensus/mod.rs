@@ -85,7 +85,7 @@ impl Consensus {
             view.clone(),
             runtime.clone(),
             node.patience(),
-            config.heartbeat_interval,
+            config.raft.heartbeat_interval,
             Arc::clone(&counters),
         );
         let lookout = Lookout {
@@ -95,7 +95,7 @@ impl Consensus {
             read_index: read_index.clone(),
             applied: store.watch_applied(),
             view: view.clone(),
-            heartbeat_interval: config.heartbeat_interval,
+            heartbeat_interval: config.raft.heartbeat_interval,
             started: tokio::time::Instant::now(),
         };
         let readiness = Readiness::start(lookout, runtime);

@@ -169,7 +169,7 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
     let interval = values.text("watch-progress-notify-interval").and_then(nanoseconds);
     let interval = interval.and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
     // Its address is set, or it is no more than a default.
-    let is_default = Options::defaults().http_addr.as_ref() == Some(&config.http_addr);
+    let is_default = Options::defaults().http_addr.as_ref() == Some(&config.network.http_addr);
     config.etcd = Some(EtcdNode {
         card: MemberCard {
             name: name.to_owned(),

@@ -61,9 +61,9 @@ fn etcd(config: &Config) -> &crate::config::EtcdNode {
 fn without_options_it_is_a_member_alone_on_the_ports_of_etcd() {
     let Launch { config, outputs, notes, forces_new_cluster } = launch(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
-    assert_eq!(config.peer_addr.as_deref(), Some("127.0.0.1:2380"));
-    assert_eq!(config.advertise_addr, "localhost:2380");
-    assert_eq!(config.log_format, LogFormat::Etcd);
+    assert_eq!(config.network.peer_addr.as_deref(), Some("127.0.0.1:2380"));
+    assert_eq!(config.network.advertise_addr, "localhost:2380");
+    assert_eq!(config.logging.log_format, LogFormat::Etcd);
     assert_eq!((outputs, notes.len(), forces_new_cluster), (vec![Output::Errors], 0, false));
     let node = etcd(&config);
     let clients: Vec<_> = node.clients.iter().map(|client| (&client.place, client.speaks_tls)).collect();
@@ -101,9 +101,9 @@ fn the_flags_of_kubeadm_start_a_node_unchanged() {
     assert_eq!(launched.notes, Vec::<String>::new(), "nothing is to be said of any of them");
     let config = launched.config;
     let node = etcd(&config);
-    assert_eq!(config.advertise_addr, "10.0.0.2:2380");
+    assert_eq!(config.network.advertise_addr, "10.0.0.2:2380");
     assert_eq!(config.id, crate::command::member_id(&["https://10.0.0.2:2380".to_owned()]));
-    assert_eq!(config.snapshot_log_entries, 10_000);
+    assert_eq!(config.raft.snapshot_log_entries, 10_000);
     let places = |entrances: &[crate::config::Entrance]| -> Vec<_> {
         entrances.iter().map(|it| (it.place.clone(), it.speaks_tls)).collect()
     };
@@ -113,7 +113,7 @@ fn the_flags_of_kubeadm_start_a_node_unchanged() {
     assert_eq!(node.progress_interval, Some(Duration::from_secs(5)));
     assert_eq!((node.card.name.as_str(), &node.plan), ("cp2", &None), "it waits to be taken in");
     assert_eq!(node.card.peer_urls, ["https://10.0.0.2:2380"]);
-    for (side, names_users) in [(&config.tls.clients, true), (&config.tls.peers, false)] {
+    for (side, names_users) in [(&config.security.tls.clients, true), (&config.security.tls.peers, false)] {
         assert!(matches!(side.identity, TlsIdentity::Files { .. }));
         assert!(side.trusted_ca_file.is_some() && side.names_users == names_users);
     }
@@ -196,12 +196,12 @@ fn a_file_takes_the_place_of_flags_and_variables() {
     for launched in [by_flag, by_variable.launch(&[])] {
         let config = launched.config;
         assert_eq!(etcd(&config).card.name, "from file");
-        let election = (config.election_timeout_min, config.election_timeout_max);
+        let election = (config.raft.election_timeout_min, config.raft.election_timeout_max);
         assert_eq!(election, (Duration::from_secs(2), Duration::from_secs(4)));
         assert_eq!(launched.outputs, [Output::Errors, Output::Standard]);
         assert_eq!(etcd(&config).progress_interval, Some(Duration::from_secs(5)));
         let files = TlsIdentity::Files { cert_file: "c".into(), key_file: "k".into() };
-        assert_eq!(config.tls.clients.identity, files);
+        assert_eq!(config.security.tls.clients.identity, files);
     }
     let nothing = Around::default();
     for (text, expected) in [
@@ -342,17 +342,27 @@ fn limits_sockets_and_options_of_our_own_reach_the_node() {
         "--listen-peer-urls=unix://localhost:1",
         "--initial-advertise-peer-urls=unix://localhost:1",
     ]);
-    assert_eq!((config.quota_bytes, config.limits.max_value_bytes), (8 << 30, 10 << 20));
+    assert_eq!((config.storage.quota_bytes, config.limits.max_value_bytes), (8 << 30, 10 << 20));
     assert!(config.limits.max_request_bytes > 10 << 20);
-    assert_eq!(config.kept_history.map(|KeptHistory { revisions, .. }| revisions), Some(1_000));
-    assert_eq!((config.bcrypt_cost, config.log_format), (10, LogFormat::Text));
-    assert!(config.log_filter.starts_with("info,kvorum=debug,openraft=error"), "{}", config.log_filter);
+    assert_eq!(config.storage.kept_history.map(|KeptHistory { revisions, .. }| revisions), Some(1_000));
+    assert_eq!((config.security.bcrypt_cost, config.logging.log_format), (10, LogFormat::Text));
+    assert!(
+        config.logging.log_filter.starts_with("info,kvorum=debug,openraft=error"),
+        "{}",
+        config.logging.log_filter
+    );
     assert_eq!(outputs, [Output::Standard, Output::File("/log".into())]);
     assert_ne!(config.id, 9, "it comes of the URLs");
-    assert_eq!((config.join.len(), config.join_as, config.limits.max_page_keys), (0, JoinAs::Voter, 77));
+    assert_eq!(
+        (config.network.join.len(), config.network.join_as, config.limits.max_page_keys),
+        (0, JoinAs::Voter, 77)
+    );
     let node = etcd(&config);
     assert_eq!(node.clients[0].place, ListenAddr::Socket("/run/etcd.sock".into()));
-    assert_eq!((config.grpc_addr.as_ref(), node.peers.as_slice()), (None, &["127.0.0.1:0".to_owned()][..]));
+    assert_eq!(
+        (config.network.grpc_addr.as_ref(), node.peers.as_slice()),
+        (None, &["127.0.0.1:0".to_owned()][..])
+    );
     assert!(node.serves_http && node.progress_interval == Some(Duration::from_secs(90)));
     let of = |name: &str| notes.iter().filter(|note| note.contains(name)).count();
     let told = [

@@ -17,7 +17,7 @@ use openraft::metrics::RaftMetrics;
 use self::scans::Scans;
 use self::soundness::Soundness;
 use crate::command::{Alarm, AlarmKind, Command, Rejection};
-use crate::config::{Config, Limits, Secret};
+use crate::config::{Config, Limits};
 use crate::deadline::Deadline;
 use crate::edge::inflight::Holder;
 use crate::error::Error;
@@ -77,7 +77,7 @@ impl LocalNode {
 
     /// The secret that members and management calls must show, if there is one.
     pub(crate) fn secret(&self) -> Option<&str> {
-        self.config.cluster_secret.as_ref().map(Secret::expose)
+        self.config.security.secret()
     }
 
     /// The answer to a request that has failed on this node, through no fault of its own.
@@ -143,12 +143,12 @@ impl LocalNode {
 
     /// The URL at which members reach one of them.
     pub(crate) fn peer_url(&self, addr: &str) -> String {
-        url(self.config.tls.peers.is_on(), addr)
+        url(self.config.security.tls.peers.is_on(), addr)
     }
 
     /// The URL at which clients reach a member that is configured as this one is.
     pub(crate) fn client_url(&self, addr: &str) -> String {
-        url(self.config.tls.clients.is_on(), addr)
+        url(self.config.security.tls.clients.is_on(), addr)
     }
 
     /// The raised alarms that this node knows of. It makes no difference here who raised them.

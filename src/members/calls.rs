@@ -17,7 +17,7 @@ const FORWARD_MARGIN: Duration = Duration::from_secs(10);
 impl Members {
     /// How long the leader may take for a change of the members.
     pub(crate) fn longest_change(&self) -> Duration {
-        self.node.config.learner_catch_up_timeout.max(CHANGE_TIMEOUT)
+        self.node.config.raft.learner_catch_up_timeout.max(CHANGE_TIMEOUT)
     }
 
     /// Has another node carry a management call out: the leader, but for what any node does.

@@ -114,7 +114,7 @@ impl Members {
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
-        let patience = self.node.config.learner_catch_up_timeout;
+        let patience = self.node.config.raft.learner_catch_up_timeout;
         let deadline = Instant::now() + patience;
         // Beyond where the log ended when the node was let in, which it has to reach before it votes.
         let (wanted, _) = self.progress_of(id);

@@ -32,7 +32,7 @@ const REMOVED_FOR: Duration = Duration::from_secs(5);
 /// Begins on `runtime`, which ends it with the node.
 pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
     let Some(etcd) = config.etcd.clone() else { return };
-    let (members, quiet) = (members.clone(), quiet_rounds(config.election_timeout_max));
+    let (members, quiet) = (members.clone(), quiet_rounds(config.raft.election_timeout_max));
     runtime.spawn(async move {
         become_member(&members, &etcd, quiet).await;
         announce(&members, &etcd).await;

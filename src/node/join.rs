@@ -21,11 +21,11 @@ const REMINDER: Duration = Duration::from_secs(60);
 
 /// Asks on `runtime`, which ends it with the node.
 pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
-    if config.join.is_empty() {
+    if config.network.join.is_empty() {
         return;
     }
-    let (members, addrs) = (members.clone(), config.join.clone());
-    let votes = config.join_as == JoinAs::Voter;
+    let (members, addrs) = (members.clone(), config.network.join.clone());
+    let votes = config.network.join_as == JoinAs::Voter;
     runtime.spawn(async move { run(&members, &addrs, votes).await });
 }
 

@@ -48,14 +48,14 @@ impl Listeners {
     pub(super) fn bind(config: &Config) -> Result<Self, StartError> {
         let all = |addrs: &[String]| addrs.iter().map(|addr| listen(addr)).collect::<Result<Vec<_>, _>>();
         let Some(etcd) = &config.etcd else {
-            let grpc = config.grpc_addr.iter().map(|addr| port(addr, true, false));
+            let grpc = config.network.grpc_addr.iter().map(|addr| port(addr, true, false));
             return Ok(Self {
-                http: Some(listen(&config.http_addr)?),
-                peers: all(config.peer_addr.as_slice())?,
+                http: Some(listen(&config.network.http_addr)?),
+                peers: all(config.network.peer_addr.as_slice())?,
                 grpc: grpc.collect::<Result<_, _>>()?,
             });
         };
-        let http = etcd.serves_http.then(|| listen(&config.http_addr)).transpose()?;
+        let http = etcd.serves_http.then(|| listen(&config.network.http_addr)).transpose()?;
         let peers = all(&etcd.peers)?;
         let places = etcd.clients.iter().map(|place| (place, false));
         let places = places.chain(etcd.probes.iter().map(|place| (place, true)));

@@ -9,7 +9,7 @@ use futures_util::future::select_all;
 use super::StartError;
 use super::listeners::Listeners;
 use super::tls::Links;
-use crate::config::{Config, Secret};
+use crate::config::Config;
 use crate::error::StorageError;
 use crate::network::answer_while_waiting;
 use crate::openraft_network::Transport;
@@ -29,8 +29,8 @@ const NOTICE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_sec
 /// goes, and only once the other members suffice without the node.
 pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, links: &Links) -> Result<(), StartError> {
     let note = Rebuilding::last(data).filter(|last| last.is_due(data));
-    let Some(note) = note.filter(|_| config.compare_interval.is_some()) else { return Ok(()) };
-    let space = Space::open(data.root(), config.disk_reserve_bytes)?;
+    let Some(note) = note.filter(|_| config.storage.compare_interval.is_some()) else { return Ok(()) };
+    let space = Space::open(data.root(), config.storage.disk_reserve_bytes)?;
     // A start that was interrupted may have left nothing but the note.
     if !rebuilding::is_empty(data) {
         let damage = match ground_of(data, &note) {
@@ -59,7 +59,7 @@ async fn await_others(
     data: &Arc<DataDir>,
     links: &Links,
 ) -> Result<Result<(), String>, StartError> {
-    let secret = config.cluster_secret.as_ref().map(Secret::expose);
+    let secret = config.security.secret();
     let transport = Transport::over(links.carrier(), Arc::clone(data), secret, Encoding::Binary);
     let waiting = Arc::new(Waiting::new(Arc::clone(data), transport.map_err(StartError::Config)?, secret));
     // Clients of etcd find nobody, and so go on elsewhere at once.
@@ -70,7 +70,7 @@ async fn await_others(
     let answering = doors
         .map(|(listener, acceptor)| Box::pin(answer_while_waiting(listener, acceptor, Arc::clone(&waiting))));
     let (notice, longest) = NOTICE;
-    let pause = (notice + 2 * config.election_timeout_max).min(longest);
+    let pause = (notice + 2 * config.raft.election_timeout_max).min(longest);
     let renewing = tokio::spawn(links.keep_up_to_date());
     let outcome = tokio::select! {
         outcome = waiting.until_others_suffice(pause) => Ok(outcome),
@@ -96,7 +96,7 @@ pub(super) fn instead_of(error: StartError, config: &Config, data: &DataDir) -> 
         !matches!(damage, StorageError::LogBehindState { .. }) || !rebuilding::has_log_elsewhere(data)
     };
     let damage = error.damage().filter(is_certain).cloned();
-    let Some(damage) = damage.filter(|_| config.compare_interval.is_some()) else { return error };
+    let Some(damage) = damage.filter(|_| config.storage.compare_interval.is_some()) else { return error };
     match start_again_over(data, &damage) {
         Ok(purpose) => {
             StartError::Rebuilds(format!("this node's data is damaged ({damage}); it starts again {purpose}"))

@@ -56,12 +56,12 @@ impl Links {
             Ok::<_, StartError>(Side { tls, allows_plain_text: side.allows_plaintext })
         };
         let links = Self {
-            clients: side("clients", &config.tls.clients)?,
-            peers: side("peers", &config.tls.peers)?,
+            clients: side("clients", &config.security.tls.clients)?,
+            peers: side("peers", &config.security.tls.peers)?,
             refusals: Arc::default(),
             most,
         };
-        links.warn(config.cluster_secret.is_some());
+        links.warn(config.security.cluster_secret.is_some());
         Ok(links)
     }
 
@@ -172,7 +172,7 @@ fn settings(config: &Config, data: &DataDir, party: &'static str, side: &TlsSide
         TlsIdentity::Files { cert_file, key_file } => (cert_file.clone(), key_file.clone(), None),
         TlsIdentity::Own => {
             let folder = data.certificates();
-            let own = SelfSigned { hosts: hosts(config), days: 365 * config.tls.self_signed_years };
+            let own = SelfSigned { hosts: hosts(config), days: 365 * config.security.tls.self_signed_years };
             (folder.join(format!("{party}.pem")), folder.join(format!("{party}-key.pem")), Some(own))
         }
     };
@@ -190,7 +190,7 @@ fn settings(config: &Config, data: &DataDir, party: &'static str, side: &TlsSide
         names,
         names_users: side.names_users,
         are_members: party == "peers",
-        least: match config.tls.min_version {
+        least: match config.security.tls.min_version {
             TlsVersion::Tls12 => Version::Tls12,
             TlsVersion::Tls13 => Version::Tls13,
         },
@@ -200,10 +200,10 @@ fn settings(config: &Config, data: &DataDir, party: &'static str, side: &TlsSide
 /// The names and addresses by which others may call this node.
 fn hosts(config: &Config) -> Vec<String> {
     let addrs = [
-        Some(&config.advertise_addr),
-        Some(&config.http_addr),
-        config.peer_addr.as_ref(),
-        config.grpc_addr.as_ref(),
+        Some(&config.network.advertise_addr),
+        Some(&config.network.http_addr),
+        config.network.peer_addr.as_ref(),
+        config.network.grpc_addr.as_ref(),
     ];
     let urls = config.etcd.iter().flat_map(|etcd| &etcd.card.client_urls).map(|url| place_of(url));
     let addrs = addrs.into_iter().flatten().map(String::as_str).chain(urls);

@@ -67,7 +67,7 @@ pub struct Pace {
 impl Pace {
     /// As `config` says.
     pub fn of(config: &Config) -> Self {
-        Self { bytes_per_second: config.snapshot_rate_bytes_per_second.map_or(0, NonZero::get) }
+        Self { bytes_per_second: config.raft.snapshot_rate_bytes_per_second.map_or(0, NonZero::get) }
     }
 }
 

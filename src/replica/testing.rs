@@ -67,7 +67,7 @@ impl Node {
         let mut token = None;
         let node = Self::start(addr, |config| {
             change(config);
-            token = config.cluster_secret.as_ref().map(|secret| secret.expose().to_owned());
+            token = config.security.secret().map(str::to_owned);
         });
         let founder = node.replica.service.caller(Credentials { token, ..Credentials::default() });
         node.run(founder.init(Vec::new())).unwrap();

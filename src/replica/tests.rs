@@ -157,7 +157,7 @@ fn a_write_whose_time_is_up_is_not_begun() {
 
 #[test]
 fn a_node_whose_reserve_is_switched_off_disarms_its_alarm() {
-    let node = Node::start_alone(NOWHERE, |config| config.disk_reserve_bytes = 0);
+    let node = Node::start_alone(NOWHERE, |config| config.storage.disk_reserve_bytes = 0);
     // As it was left by an earlier run, with a reserve.
     let alarm = Write::Alarm { kind: AlarmKind::LowDisk, member: 1, raised: true };
     node.run(node.anyone().write(Command::of(alarm))).unwrap();

@@ -687,7 +687,7 @@ mod tests {
 
     #[test]
     fn a_password_counts_for_a_read_during_which_authentication_is_turned_on() {
-        let node = Node::start_alone(NOWHERE, |config| config.bcrypt_cost = 4);
+        let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 4);
         let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
         node.run(node.anyone().add_user(user.clone(), Some("right".to_owned()))).unwrap();
         node.run(node.anyone().change_access(AccessChange::GrantRole { user, role })).unwrap();

@@ -33,8 +33,8 @@ impl Logins {
         signed_tokens: Option<SignedTokens>,
         refusals: Refusals,
     ) -> Self {
-        node.store.tokens().set_ttl(node.config.auth_token_ttl);
-        let passwords = Passwords::new(node.config.bcrypt_cost);
+        node.store.tokens().set_ttl(node.config.security.auth_token_ttl);
+        let passwords = Passwords::new(node.config.security.bcrypt_cost);
         Self { node: Arc::clone(node), passwords, refusals, signed_tokens, operator_token: OnceLock::new() }
     }
 

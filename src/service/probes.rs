@@ -64,7 +64,7 @@ impl Service {
                 token.len()
             )));
         }
-        let ttl = u64::try_from(self.node.config.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl = u64::try_from(self.node.config.serving.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
         Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
     }
 

@@ -229,7 +229,8 @@ mod tests {
     #[test]
     fn a_leader_compacts_by_itself_where_clients_need_a_right_to_it() {
         let node = Node::start_alone(NOWHERE, |config| {
-            config.kept_history = Some(KeptHistory { time: Duration::from_millis(100), revisions: 3 });
+            config.storage.kept_history =
+                Some(KeptHistory { time: Duration::from_millis(100), revisions: 3 });
         });
         let service = &node.replica.service;
         service.trust_operator("operator".to_owned());

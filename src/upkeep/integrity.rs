@@ -111,11 +111,11 @@ impl Integrity {
             watch,
         });
         node.runtime.spawn(give_up_copy(Arc::downgrade(&integrity), view()));
-        if let Some(interval) = node.config.compare_interval {
+        if let Some(interval) = node.config.storage.compare_interval {
             node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
             node.runtime.spawn(roster::keep(Arc::downgrade(node), view()));
         }
-        if let Some(interval) = node.config.scrub_interval {
+        if let Some(interval) = node.config.storage.scrub_interval {
             node.runtime.spawn(scrub::run(Arc::downgrade(node), interval));
         }
         integrity
@@ -235,7 +235,9 @@ impl Integrity {
     /// it.
     pub fn starts_again_after_failure(&self) -> bool {
         let met = self.node.store.damage().or_else(|| self.node.log.damage());
-        let Some(damage) = met.filter(|_| self.node.config.compare_interval.is_some()) else { return false };
+        let Some(damage) = met.filter(|_| self.node.config.storage.compare_interval.is_some()) else {
+            return false;
+        };
         match start_again_over(&self.node.data, &damage) {
             Ok(purpose) => {
                 tracing::warn!("this node's data is damaged ({damage}); it starts again {purpose}");
@@ -286,7 +288,7 @@ mod tests {
         let (data, copy) = (dir.path().join("data"), dir.path().join("data/damaged"));
         let change = |config: &mut Config| {
             config.data_dir.clone_from(&data);
-            config.compare_interval = None;
+            config.storage.compare_interval = None;
         };
         drop(Node::start_alone(NOWHERE, change));
         // Nobody knows any more when that was.
@@ -309,8 +311,8 @@ mod tests {
     #[test]
     fn the_only_node_serves_on_and_has_its_next_start_make_the_state_anew_of_its_log() {
         let node = Node::start_alone(NOWHERE, |config| {
-            config.compare_interval = Some(Duration::from_millis(20));
-            config.scrub_interval = None;
+            config.storage.compare_interval = Some(Duration::from_millis(20));
+            config.storage.scrub_interval = None;
         });
         let (caller, service) = (node.anyone(), &node.replica.service);
         node.run(caller.write(Command::put("k", "v"))).unwrap();
@@ -327,7 +329,7 @@ mod tests {
     #[test]
     fn a_node_that_withdraws_serves_nobody() {
         // As if there were others, which nobody looks for.
-        let node = Node::start_alone(NOWHERE, |config| config.compare_interval = None);
+        let node = Node::start_alone(NOWHERE, |config| config.storage.compare_interval = None);
         let (caller, service) = (node.anyone(), &node.replica.service);
         service.node.soundness.note_damage(&damage().to_string());
         let mut watches = caller.watches();

@@ -44,7 +44,7 @@ impl Upkeep {
         let upkeep = Arc::new(Self {
             node: Arc::clone(node),
             consensus: Arc::clone(consensus),
-            allowance: Arc::new(Allowance::of(node.config.quota_bytes)),
+            allowance: Arc::new(Allowance::of(node.config.storage.quota_bytes)),
             retention: Retention::of(&node.config, &node.space),
             archivist,
             compactions: Counter::default(),
@@ -54,7 +54,7 @@ impl Upkeep {
         node.runtime.spawn(disk::run(weak()));
         node.runtime.spawn(snapshots::run(weak()));
         node.runtime.spawn(quota::run(weak(), consensus.view.clone()));
-        if let Some(kept) = node.config.kept_history {
+        if let Some(kept) = node.config.storage.kept_history {
             node.runtime.spawn(compactor::run(weak(), kept, consensus.view.clone()));
         }
         upkeep

@@ -69,10 +69,10 @@ impl Retention {
     /// As `config` says, and no more than the disk has `space` for.
     pub(super) fn of(config: &Config, space: &Space) -> Self {
         Self {
-            snapshot_entries: config.snapshot_log_entries,
-            snapshot_bytes: space.part(SNAPSHOT_SHARE, config.snapshot_log_bytes),
-            keep_bytes: space.part(KEEP_SHARE, config.log_bytes_to_keep),
-            keep_entries: config.archive.is_some().then_some(config.log_entries_to_keep),
+            snapshot_entries: config.raft.snapshot_log_entries,
+            snapshot_bytes: space.part(SNAPSHOT_SHARE, config.raft.snapshot_log_bytes),
+            keep_bytes: space.part(KEEP_SHARE, config.raft.log_bytes_to_keep),
+            keep_entries: config.archive.is_some().then_some(config.raft.log_entries_to_keep),
         }
     }
 

@@ -322,22 +322,22 @@ fn fatal(scope: &Scope) -> FatalHook {
 
 fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     let mut config = Config::with_defaults(id, root.join(id.to_string()));
-    config.heartbeat_interval = plan.heartbeat;
-    config.election_timeout_min = plan.heartbeat * 4;
-    config.election_timeout_max = plan.heartbeat * 6;
-    config.snapshot_log_entries = plan.snapshot_entries;
-    config.log_entries_to_keep = plan.keep_entries;
-    config.log_cache_bytes = plan.log_cache;
+    config.raft.heartbeat_interval = plan.heartbeat;
+    config.raft.election_timeout_min = plan.heartbeat * 4;
+    config.raft.election_timeout_max = plan.heartbeat * 6;
+    config.raft.snapshot_log_entries = plan.snapshot_entries;
+    config.raft.log_entries_to_keep = plan.keep_entries;
+    config.storage.log_cache_bytes = plan.log_cache;
     config.limits.request_timeout = plan.request_timeout;
-    config.learner_catch_up_timeout = Duration::from_secs(10);
+    config.raft.learner_catch_up_timeout = Duration::from_secs(10);
     // The least that there is.
-    config.bcrypt_cost = 4;
-    config.snapshot_rate_bytes_per_second = std::num::NonZero::new(plan.snapshot_rate);
+    config.security.bcrypt_cost = 4;
+    config.raft.snapshot_rate_bytes_per_second = std::num::NonZero::new(plan.snapshot_rate);
     // No node may take itself for damaged, whatever happens.
-    config.compare_interval = Some(Duration::from_secs(2));
-    config.scrub_interval = None;
+    config.storage.compare_interval = Some(Duration::from_secs(2));
+    config.storage.scrub_interval = None;
     if plan.is_json {
-        config.peer_encoding = PeerEncoding::Json;
+        config.raft.peer_encoding = PeerEncoding::Json;
     }
     config
 }

@@ -125,7 +125,7 @@ fn a_leader_archives_by_itself_what_leads_to_its_state() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::start_alone(NOWHERE, |config| {
         config.archive = Some(options(folder.path()));
-        config.bcrypt_cost = 4;
+        config.security.bcrypt_cost = 4;
     });
     let figures = || node.replica.service.backups.archivist.figures();
     let archived = |revision| eventually(|| figures().archived.is_some_and(|end| end.revision >= revision));

@@ -16,7 +16,7 @@ use crate::replica::testing::{NOWHERE, Node};
 use crate::service::Credentials;
 
 fn alone() -> Node {
-    let node = Node::start_alone(NOWHERE, |config| config.bcrypt_cost = 4);
+    let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 4);
     node.replica.service.trust_operator("operator".to_owned());
     node
 }

@@ -94,7 +94,7 @@ impl Setup {
         let addr = listener.local_addr().unwrap();
         let configure = |config: &mut Config| {
             config.id = self.id;
-            config.cluster_secret = self.secret.map(|secret| secret.to_owned().into());
+            config.security.cluster_secret = self.secret.map(|secret| secret.to_owned().into());
             config.limits = self.limits;
         };
         let node =

@@ -14,7 +14,7 @@ use crate::watch::WatchRequest;
 /// look at the whole. Each has its name as its password.
 fn guarded(change: impl FnOnce(&mut Config)) -> Node {
     let node = Node::start_alone(NOWHERE, |config| {
-        config.bcrypt_cost = 4;
+        config.security.bcrypt_cost = 4;
         change(config);
     });
     let caller = node.anyone();
@@ -103,7 +103,7 @@ fn the_first_name_of_a_certificate_that_is_a_users_counts_if_nothing_else_was_sh
 fn a_signed_token_is_good_until_the_rules_change() {
     let dir = tempfile::tempdir().unwrap();
     let options = signing(dir.path());
-    let node = guarded(|config| config.auth_token.clone_from(&options));
+    let node = guarded(|config| config.security.auth_token.clone_from(&options));
     let log_in = || node.run(node.replica.service.log_in("bob", "bob")).unwrap();
     let token = log_in();
     let bob = with_token(&node, &token);
@@ -133,7 +133,7 @@ fn a_signed_token_is_good_until_the_rules_change() {
 fn who_has_the_key_of_signed_tokens_may_be_any_user() {
     let dir = tempfile::tempdir().unwrap();
     let options = signing(dir.path());
-    let node = guarded(|config| config.auth_token.clone_from(&options));
+    let node = guarded(|config| config.security.auth_token.clone_from(&options));
     let (_, revision) = node.run(node.anyone().access_status()).unwrap();
     let thief = SignedTokens::of_options(&options).unwrap().unwrap();
     put(&node, &with_token(&node, &thief.sign_for_tests(ROOT, revision)), "c").unwrap();
@@ -213,7 +213,7 @@ fn the_monitoring_role_sees_hashes_members_and_alarms_and_no_key() {
 #[test]
 fn writes_go_on_while_more_logins_wait_than_may() {
     // All of them together take the better part of a minute.
-    let node = Node::start_alone(NOWHERE, |config| config.bcrypt_cost = 12);
+    let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 12);
     let caller = node.anyone();
     let root = || ROOT.to_owned();
     node.run(caller.add_user(root(), None)).unwrap();

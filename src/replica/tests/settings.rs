@@ -149,8 +149,9 @@ fn a_node_starts_and_writes_with_the_least_and_the_most_of_everything() {
             // A time limit of a millisecond is accepted, and says nothing of the start.
             let limits = Limits { request_timeout: config.limits.request_timeout, ..loaded.limits.clone() };
             let data_dir = config.data_dir.clone();
+            *config = Config { data_dir, limits, ..loaded };
             // Nor does a reserve that no disk has, but for refusing writes.
-            *config = Config { data_dir, limits, disk_reserve_bytes: 0, ..loaded };
+            config.storage.disk_reserve_bytes = 0;
         });
         node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
         node.run(node.replica.raft.shutdown()).unwrap();

@@ -97,7 +97,7 @@ impl Integrity {
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness.asks_again(self.node.config.compare_interval.unwrap_or_default()) {
+        if !soundness.asks_again(self.node.config.storage.compare_interval.unwrap_or_default()) {
             return;
         }
         match self.prepare_to_mend(damage, &roster).await {

@@ -1,0 +1,144 @@
+//! The addresses of a node, and how it serves the clients that call there.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::named::HOUR_MS;
+use super::{ConfigError, ConsoleMode, JoinAs, Options, named};
+use crate::edge::origins::ANY;
+
+/// The addresses at which a node is called, and those that it calls to join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkConfig {
+    /// The address that serves clients.
+    pub http_addr: String,
+    /// The address that serves peers, when it is not `http_addr`.
+    pub peer_addr: Option<String>,
+    /// The address that the other nodes are told to call; never a wildcard.
+    pub advertise_addr: String,
+    /// The address that serves clients of etcd over gRPC, if the node does.
+    pub grpc_addr: Option<String>,
+    /// The nodes that it asks to take it into their cluster as long as it belongs to none.
+    pub join: Vec<String>,
+    /// The role that it is to have there.
+    pub join_as: JoinAs,
+}
+
+impl NetworkConfig {
+    pub(super) fn from_options(options: &Options) -> Result<Self, ConfigError> {
+        let http_addr = named!(options.http_addr).required()?;
+        let peer_addr = options.peer_addr.clone().filter(|addr| *addr != http_addr);
+        let network = Self {
+            advertise_addr: options
+                .advertise_addr
+                .as_ref()
+                .or(peer_addr.as_ref())
+                .unwrap_or(&http_addr)
+                .clone(),
+            http_addr,
+            peer_addr,
+            grpc_addr: options.grpc_addr.clone(),
+            join: options.join.clone().unwrap_or_default(),
+            join_as: named!(options.join_as).required()?,
+        };
+        network.validate().map(|()| network)
+    }
+
+    fn validate(&self) -> Result<(), ConfigError> {
+        split_addr("http_addr", &self.http_addr)?;
+        if let Some(addr) = &self.peer_addr {
+            split_addr("peer_addr", addr)?;
+        }
+        if let Some(addr) = &self.grpc_addr {
+            split_addr("grpc_addr", addr)?;
+        }
+        for addr in &self.join {
+            if split_addr("join", addr)?.1 == 0 {
+                return Err(ConfigError::value("join", format!("{addr:?}"), "nobody listens on port 0"));
+            }
+        }
+        let (host, port) = split_addr("advertise_addr", &self.advertise_addr)?;
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        if port == 0 || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+            let bound = "the other nodes can't call this; set advertise_addr to the host and port at which they \
+                         reach this node";
+            return Err(ConfigError::value("advertise_addr", &self.advertise_addr, bound));
+        }
+        Ok(())
+    }
+}
+
+/// Splits `HOST:PORT`; an IPv6 host keeps its brackets.
+fn split_addr<'a>(option: &'static str, addr: &'a str) -> Result<(&'a str, u16), ConfigError> {
+    let parts = addr.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let bracketed = |host: &str| host.starts_with('[') && host.ends_with(']');
+    match parts {
+        Some((host, port))
+            if !host.is_empty()
+                && (bracketed(host) || !host.contains(':'))
+                && !host.contains(|c: char| c.is_whitespace() || c == '/') =>
+        {
+            Ok((host, port))
+        }
+        _ => {
+            Err(ConfigError::value(option, format!("{addr:?}"), "must be HOST:PORT, such as 127.0.0.1:21001"))
+        }
+    }
+}
+
+/// How a node serves its clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServingConfig {
+    /// Hosts besides its own names by which clients call it; `*` is any.
+    pub allowed_hosts: Vec<String>,
+    /// Origins of foreign web pages that may call it; `*` is any.
+    pub allowed_origins: Vec<String>,
+    /// The rights of its own web pages.
+    pub console: ConsoleMode,
+    /// Time to finish running requests and hand over leadership.
+    pub shutdown_timeout: Duration,
+    /// How long the outcome of a write with an idempotency key is remembered.
+    pub idempotency_ttl: Duration,
+    /// Threads that serve HTTP, at least one.
+    pub http_workers: usize,
+}
+
+impl ServingConfig {
+    pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
+        let serving = Self {
+            allowed_hosts: options.allowed_hosts.clone().unwrap_or_default(),
+            allowed_origins: options.allowed_origins.clone().unwrap_or_default(),
+            console: named!(options.console).required()?,
+            shutdown_timeout: named!(options.shutdown_timeout_ms).millis(1..=HOUR_MS)?,
+            idempotency_ttl: named!(options.idempotency_ttl_ms).millis(1..=30 * 24 * HOUR_MS)?,
+            http_workers: named!(options.http_workers).zero_is(clients_share(cores)).count(1..=1_024)?,
+        };
+        serving.validate_origins().map(|()| serving)
+    }
+
+    fn validate_origins(&self) -> Result<(), ConfigError> {
+        let is_name =
+            |name: &str| !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '/');
+        for host in &self.allowed_hosts {
+            if !is_name(host) || host.contains(':') {
+                let bound = "must be a name without port, such as kv.example.com, or *";
+                return Err(ConfigError::value("allowed_hosts", format!("{host:?}"), bound));
+            }
+        }
+        for origin in self.allowed_origins.iter().filter(|origin| *origin != ANY) {
+            let authority = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
+            if !authority.is_some_and(is_name) {
+                let bound =
+                    "must be scheme and host as browsers send them, such as https://app.example.com, or *";
+                return Err(ConfigError::value("allowed_origins", format!("{origin:?}"), bound));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The threads that serve clients on a machine with so many cores. Threads that wake one another cost
+/// more than they bring, and Raft needs a core of its own.
+pub(super) fn clients_share(cores: usize) -> usize {
+    cores.saturating_sub(1).max(1)
+}

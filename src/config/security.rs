@@ -1,0 +1,105 @@
+//! How a node knows its callers: members by the cluster's secret or by certificates, users by their logins.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvorum_jwt::Jwt;
+
+use super::{ConfigError, Options, Secret, Tls, named};
+
+/// The means by which callers are known.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecurityConfig {
+    /// The secret that peers' and management calls must carry; `None` lets all of them in.
+    pub cluster_secret: Option<Secret>,
+    /// The certificates of its links.
+    pub tls: Tls,
+    /// The kind of tokens, with its options; known to be valid.
+    pub auth_token: String,
+    /// How long the token of a login is valid that nobody uses.
+    pub auth_token_ttl: Duration,
+    /// The cost of a password's hash: each step doubles the time that a login takes.
+    pub bcrypt_cost: u32,
+}
+
+impl SecurityConfig {
+    /// `shares_a_port` says that clients and peers come to the same one.
+    pub(super) fn from_options(options: &Options, shares_a_port: bool) -> Result<Self, ConfigError> {
+        let (tls, cluster_secret) = (Tls::from_options(options, shares_a_port)?, cluster_secret(options)?);
+        match &cluster_secret {
+            Some(secret) => validate_secret(secret)?,
+            None if shares_a_port => validate_common_port(&tls)?,
+            None => {}
+        }
+        Ok(Self {
+            cluster_secret,
+            tls,
+            auth_token: named!(options.auth_token).parsing(Jwt::of_options)?,
+            auth_token_ttl: Duration::from_secs(named!(options.auth_token_ttl).within(1..=30 * 24 * 3_600)?),
+            bcrypt_cost: named!(options.bcrypt_cost).within(4..=31)? as u32,
+        })
+    }
+
+    /// The cluster's secret itself, if there is one; the caller keeps it out of whatever is shown.
+    pub fn secret(&self) -> Option<&str> {
+        self.cluster_secret.as_ref().map(Secret::expose)
+    }
+}
+
+fn cluster_secret(options: &Options) -> Result<Option<Secret>, ConfigError> {
+    match (&options.cluster_secret, &options.cluster_secret_file) {
+        (None, None) => {
+            let usual = options.data_dir.as_ref().map(|folder| folder.join("secret"));
+            usual.filter(|path| path.exists()).map(read_secret).transpose()
+        }
+        (Some(secret), None) => Ok(Some(secret.clone())),
+        (None, Some(path)) => read_secret(path.clone()).map(Some),
+        (Some(_), Some(path)) => Err(ConfigError::value(
+            "cluster_secret_file",
+            path.display(),
+            "cluster_secret is set too; set one of the two",
+        )),
+    }
+}
+
+fn read_secret(path: PathBuf) -> Result<Secret, ConfigError> {
+    match fs::read_to_string(&path) {
+        Ok(text) => Ok(Secret::from(text.trim_end().to_owned())),
+        Err(source) => Err(ConfigError::Unreadable { option: "cluster_secret_file", path, source }),
+    }
+}
+
+/// The secret travels in a header, where only these characters survive.
+fn validate_secret(secret: &Secret) -> Result<(), ConfigError> {
+    let text = secret.expose();
+    if !(1..=512).contains(&text.len()) || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let value = format!("{} bytes long", text.len());
+        return Err(ConfigError::value("cluster_secret", value, "must be 1 to 512 visible ASCII characters"));
+    }
+    if text == Secret::REDACTED {
+        let bound =
+            "that is what a printed configuration shows in place of the secret; set the secret itself";
+        return Err(ConfigError::value("cluster_secret", Secret::REDACTED, bound));
+    }
+    Ok(())
+}
+
+/// Refuses a port that is closed to clients without a certificate, and open to whoever says that it
+/// is a node: those may do more than any client.
+fn validate_common_port(Tls { clients, peers, .. }: &Tls) -> Result<(), ConfigError> {
+    if clients.trusted_ca_file.is_none() || clients.allows_plaintext {
+        return Ok(());
+    }
+    if peers.trusted_ca_file.is_none() {
+        let bound = "clients must show certificates, but on the same port anybody may speak as a node; \
+                     set peer_trusted_ca_file or a cluster secret";
+        return Err(ConfigError::value("trusted_ca_file", "set", bound));
+    }
+    if peers.allows_plaintext {
+        let bound = "clients must show certificates, but on the same port anybody may speak as a node in \
+                     plain text; set a cluster secret, or allow_plaintext too until all nodes speak TLS";
+        return Err(ConfigError::value("peer_allow_plaintext", "set", bound));
+    }
+    Ok(())
+}
