@@ -1,7 +1,7 @@
 //! The byte-level alphabet of everything Kvorum stores or sends in binary.
 //!
 //! Integers are little-endian and of fixed width, byte strings carry a 32-bit
-//! length, options carry a presence byte. Whoever uses this puts a version byte
+//! length, lists a 32-bit count, options a presence byte. Each user puts a version byte
 //! in front. Nothing here knows what the bytes mean, and nothing here panics or
 //! allocates by a length it has not checked against the input that is there.
 
@@ -65,6 +65,9 @@ pub enum DecodeError {
     Trailing(usize),
 }
 
+/// Room that is made for the items of a list before they are read.
+const MAX_RESERVED_ITEMS: usize = 1024;
+
 /// Appends a byte string with its 32-bit length.
 ///
 /// # Panics
@@ -84,6 +87,101 @@ pub fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, write: impl FnOnce(&m
             write(out, value);
         }
     }
+}
+
+/// A value with a binary form that delimits itself.
+pub trait Encode {
+    /// Appends the form.
+    fn encode_to(&self, out: &mut Vec<u8>);
+}
+
+/// Appends fields to a buffer. The calls chain, so that a form is written as [`Reader`] reads it: field by
+/// field, and each by its type.
+pub trait Writer {
+    /// Appends a value.
+    fn field(&mut self, value: &impl Encode) -> &mut Self;
+
+    /// Appends the byte that tells which of several forms follows.
+    fn tag(&mut self, tag: u8) -> &mut Self {
+        self.field(&tag)
+    }
+
+    /// Appends the count of a list, whose items are to follow.
+    fn length(&mut self, count: usize) -> &mut Self {
+        self.field(&u32::try_from(count).expect("lists are limited far below 2^32 items"))
+    }
+
+    /// Appends a list.
+    fn list<'a, T: Encode + 'a>(
+        &mut self,
+        items: impl IntoIterator<Item = &'a T, IntoIter: ExactSizeIterator>,
+    ) -> &mut Self {
+        let items = items.into_iter();
+        self.length(items.len());
+        items.fold(self, Self::field)
+    }
+}
+
+impl Writer for Vec<u8> {
+    fn field(&mut self, value: &impl Encode) -> &mut Self {
+        value.encode_to(self);
+        self
+    }
+}
+
+macro_rules! integers {
+    ($($integer:ty),+) => {$(
+        impl Encode for $integer {
+            fn encode_to(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&self.to_le_bytes());
+            }
+        }
+    )+};
+}
+integers!(u8, u32, u64, i64);
+
+impl Encode for bool {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+}
+
+impl Encode for Bytes {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self);
+    }
+}
+
+impl Encode for String {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.as_bytes());
+    }
+}
+
+impl<T: Encode> Encode for Option<T> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_option(out, self.as_ref(), |out, value| value.encode_to(out));
+    }
+}
+
+/// The form of `value` behind a version byte.
+pub fn versioned(version: u8, value: &impl Encode) -> Vec<u8> {
+    let mut out = vec![version];
+    value.encode_to(&mut out);
+    out
+}
+
+/// Reads all of `input`, which is `what` behind the version byte `known`.
+pub fn read_versioned<T>(
+    input: Bytes,
+    what: &'static str,
+    known: u8,
+    read: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
+    let mut r = Reader::new(input);
+    r.version(what, known)?;
+    let value = read(&mut r)?;
+    r.finish().map(|()| value)
 }
 
 /// Reads fields from the front of a buffer; byte strings share its memory.
@@ -170,6 +268,22 @@ impl Reader {
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
         if self.bool(field)? { read(self).map(Some) } else { Ok(None) }
+    }
+
+    /// Reads what [`Writer::list`] wrote.
+    pub fn list<T>(
+        &mut self,
+        field: &'static str,
+        mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.u32(field)? as usize;
+        // The count is the sender's word, and an item takes many times the memory of the byte that could
+        // stand for it: room for as many as there are bytes in a large message would be gigabytes.
+        let mut items = Vec::with_capacity(count.min(self.remaining()).min(MAX_RESERVED_ITEMS));
+        for _ in 0..count {
+            items.push(read(self)?);
+        }
+        Ok(items)
     }
 
     /// Reads the version byte of `what` and refuses any but `known`.

@@ -10,12 +10,12 @@
 
 use std::fmt;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use crate::access::{AccessChange, Author};
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::config::CallKind;
 
 mod alarm;
@@ -346,107 +346,43 @@ impl Command {
         let level = self.feature_level();
         out.push(level);
         if level >= NAMED_LEVEL {
-            put_author(&mut out, &self.author);
+            out.field(&self.author);
         }
-        put_option(&mut out, self.condition.as_ref(), |out, condition| match condition {
-            Condition::ModRevision(revision) => {
-                out.push(1);
-                out.put_i64_le(*revision);
-            }
-            Condition::Exists => out.push(2),
-            Condition::Absent => out.push(3),
-        });
-        put_option(&mut out, self.idempotency.as_ref(), |out, idempotency| {
-            put_bytes(out, &idempotency.token);
-            out.put_u64_le(idempotency.proposed_at_ms);
-            out.put_u64_le(idempotency.expires_at_ms);
-        });
-        match &self.write {
-            Write::Put { key, value, lease } => {
-                out.push(1);
-                put_bytes(&mut out, key);
-                out.put_i64_le(*lease);
-                put_bytes(&mut out, value);
-            }
-            Write::Delete { key } => {
-                out.push(2);
-                put_bytes(&mut out, key);
-            }
-            Write::Txn(txn) => {
-                out.push(3);
-                txn.encode_to(&mut out);
-            }
-            Write::Compact { revision } => {
-                out.push(4);
-                out.put_i64_le(*revision);
-            }
-            Write::LeaseGrant { id, ttl } => {
-                out.push(5);
-                out.put_i64_le(*id);
-                out.put_i64_le(*ttl);
-            }
-            Write::LeaseRevoke { id } => {
-                out.push(6);
-                out.put_i64_le(*id);
-            }
-            Write::LeaseRenew { ids } => {
-                out.push(7);
-                txn::put_list(&mut out, ids, |out, id| out.put_i64_le(*id));
-            }
-            Write::LeaseTick { term, clock, expired } => {
-                out.push(8);
-                out.put_u64_le(*term);
-                out.put_u64_le(*clock);
-                txn::put_list(&mut out, expired, |out, id| out.put_i64_le(*id));
-            }
-            Write::Alarm { kind, member, raised } => {
-                out.push(9);
-                out.push(kind.tag());
-                out.put_u64_le(*member);
-                out.push(u8::from(*raised));
-            }
-            Write::FeatureLevel { term, level } => {
-                out.push(10);
-                out.put_u64_le(*term);
-                out.push(*level);
-            }
-            Write::BumpRevision { revision } => {
-                out.push(11);
-                out.put_i64_le(*revision);
-            }
-            Write::Access(change) => {
-                out.push(12);
-                change.encode_to(&mut out);
-            }
-            Write::Login { name, token, at } => {
-                out.push(13);
-                put_bytes(&mut out, name.as_bytes());
-                put_bytes(&mut out, token);
-                out.put_u64_le(*at);
-            }
-            Write::Quota(change) => {
-                out.push(14);
-                change.encode_to(&mut out);
-            }
-            Write::Member(change) => {
-                out.push(15);
-                change.encode_to(&mut out);
-            }
-        }
+        out.field(&self.condition).field(&self.idempotency).field(&self.write);
         Proposal(out.into())
     }
 }
 
-fn put_author(out: &mut Vec<u8>, author: &Author) {
-    match author {
-        Author::Anyone => out.push(0),
-        Author::Operator => out.push(1),
-        Author::User { name, at } => {
-            out.push(2);
-            // First, so that it can be left out where only the name counts.
-            out.put_u64_le(*at);
-            put_bytes(out, name.as_bytes());
-        }
+impl Encode for Write {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Put { key, value, lease } => out.tag(1).field(key).field(lease).field(value),
+            Self::Delete { key } => out.tag(2).field(key),
+            Self::Txn(txn) => out.tag(3).field(txn),
+            Self::Compact { revision } => out.tag(4).field(revision),
+            Self::LeaseGrant { id, ttl } => out.tag(5).field(id).field(ttl),
+            Self::LeaseRevoke { id } => out.tag(6).field(id),
+            Self::LeaseRenew { ids } => out.tag(7).list(ids),
+            Self::LeaseTick { term, clock, expired } => out.tag(8).field(term).field(clock).list(expired),
+            Self::Alarm { kind, member, raised } => out.tag(9).tag(kind.tag()).field(member).field(raised),
+            Self::FeatureLevel { term, level } => out.tag(10).field(term).field(level),
+            Self::BumpRevision { revision } => out.tag(11).field(revision),
+            Self::Access(change) => out.tag(12).field(change),
+            Self::Login { name, token, at } => out.tag(13).field(name).field(token).field(at),
+            Self::Quota(change) => out.tag(14).field(change),
+            Self::Member(change) => out.tag(15).field(change),
+        };
+    }
+}
+
+impl Encode for Author {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Anyone => out.tag(0),
+            Self::Operator => out.tag(1),
+            // The revision first, so that it can be left out where only the name counts.
+            Self::User { name, at } => out.tag(2).field(at).field(name),
+        };
     }
 }
 
@@ -462,6 +398,16 @@ fn read_author(r: &mut Reader) -> Result<Author, DecodeError> {
     }
 }
 
+impl Encode for Condition {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::ModRevision(revision) => out.tag(1).field(revision),
+            Self::Exists => out.tag(2),
+            Self::Absent => out.tag(3),
+        };
+    }
+}
+
 fn read_condition(r: &mut Reader) -> Result<Option<Condition>, DecodeError> {
     r.option("condition", |r| match r.u8("condition")? {
         1 => Ok(Condition::ModRevision(r.i64("condition revision")?)),
@@ -469,6 +415,12 @@ fn read_condition(r: &mut Reader) -> Result<Option<Condition>, DecodeError> {
         3 => Ok(Condition::Absent),
         tag => Err(DecodeError::UnknownTag { field: "condition", tag }),
     })
+}
+
+impl Encode for Idempotency {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.token).field(&self.proposed_at_ms).field(&self.expires_at_ms);
+    }
 }
 
 fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> {
@@ -540,7 +492,7 @@ impl Proposal {
             // The rules may change before the same is asked for again.
             Author::Operator | Author::User { .. } => {
                 let mut before = self.0.slice(..1).to_vec();
-                put_author(&mut before, &author.at_no_revision());
+                before.field(&author.at_no_revision());
                 before.extend_from_slice(&self.0.slice(begun..condition_end));
                 before.into()
             }
@@ -573,22 +525,17 @@ impl Proposal {
         }
         let Head { author, condition, idempotency } = read_head(&mut r)?;
         let write = match r.u8("write")? {
-            1 => {
-                let key = r.bytes("key")?;
-                let lease = r.i64("lease")?;
-                let value = r.bytes("value")?;
-                Write::Put { key, value, lease }
-            }
+            1 => Write::Put { key: r.bytes("key")?, lease: r.i64("lease")?, value: r.bytes("value")? },
             2 => Write::Delete { key: r.bytes("key")? },
             3 => Write::Txn(Txn::decode_from(&mut r)?),
             4 => Write::Compact { revision: r.i64("revision")? },
             5 => Write::LeaseGrant { id: r.i64("lease")?, ttl: r.i64("time to live")? },
             6 => Write::LeaseRevoke { id: r.i64("lease")? },
-            7 => Write::LeaseRenew { ids: txn::read_list(&mut r, "leases", |r| r.i64("lease"))? },
+            7 => Write::LeaseRenew { ids: r.list("leases", |r| r.i64("lease"))? },
             8 => Write::LeaseTick {
                 term: r.u64("term")?,
                 clock: r.u64("lease clock")?,
-                expired: txn::read_list(&mut r, "leases", |r| r.i64("lease"))?,
+                expired: r.list("leases", |r| r.i64("lease"))?,
             },
             9 => Write::Alarm {
                 kind: AlarmKind::from_tag(r.u8("alarm kind")?)?,
@@ -609,6 +556,12 @@ impl Proposal {
         };
         r.finish()?;
         Ok(Command { write, condition, idempotency, author })
+    }
+}
+
+impl Encode for Proposal {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.0);
     }
 }
 

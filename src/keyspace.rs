@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::command::json_bytes;
 use crate::edge::inflight::AnswerBytes;
 
@@ -136,26 +136,7 @@ impl KeyRange {
         }
     }
 
-    /// Appends the form that is stored and sent.
-    pub fn encode_to(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::One(key) => {
-                out.push(1);
-                put_bytes(out, key);
-            }
-            Self::From(start) => {
-                out.push(2);
-                put_bytes(out, start);
-            }
-            Self::Between { start, end } => {
-                out.push(3);
-                put_bytes(out, start);
-                put_bytes(out, end);
-            }
-        }
-    }
-
-    /// Reads what [`Self::encode_to`] wrote.
+    /// Reads what [`Encode::encode_to`] wrote.
     ///
     /// # Errors
     /// When the bytes are no range.
@@ -169,7 +150,17 @@ impl KeyRange {
     }
 }
 
-/// What a sorted range is sorted by. Equal items stay in key order.
+impl Encode for KeyRange {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::One(key) => out.tag(1).field(key),
+            Self::From(start) => out.tag(2).field(start),
+            Self::Between { start, end } => out.tag(3).field(start).field(end),
+        };
+    }
+}
+
+/// The property by which a range is sorted. Equal items stay in key order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SortBy {

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Grant;
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::KeyRange;
 
 /// A change of users, roles, or whether anybody is asked for them.
@@ -82,41 +82,29 @@ pub enum AccessChange {
     },
 }
 
-impl AccessChange {
-    /// Appends the form in the log.
-    pub fn encode_to(&self, out: &mut Vec<u8>) {
-        let mut texts = |tag: u8, texts: &[&String]| {
-            out.push(tag);
-            for text in texts {
-                put_bytes(out, text.as_bytes());
-            }
-        };
+impl Encode for AccessChange {
+    fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Enable => texts(1, &[]),
-            Self::Disable => texts(2, &[]),
+            Self::Enable => out.tag(1),
+            Self::Disable => out.tag(2),
             Self::AddUser { name, hash, no_password } => {
-                texts(3, &[name, hash]);
-                out.push(u8::from(*no_password));
+                out.tag(3).field(name).field(hash).field(no_password)
             }
-            Self::DeleteUser { name } => texts(4, &[name]),
-            Self::SetPassword { name, hash } => texts(5, &[name, hash]),
-            Self::GrantRole { user, role } => texts(6, &[user, role]),
-            Self::RevokeRole { user, role } => texts(7, &[user, role]),
-            Self::AddRole { name } => texts(8, &[name]),
-            Self::DeleteRole { name } => texts(9, &[name]),
-            Self::GrantKeys { role, grant } => {
-                texts(10, &[role]);
-                grant.encode_to(out);
-            }
-            Self::RevokeKeys { role, keys } => {
-                texts(11, &[role]);
-                keys.encode_to(out);
-            }
-            Self::ShareKey { key } => texts(12, &[key]),
-        }
+            Self::DeleteUser { name } => out.tag(4).field(name),
+            Self::SetPassword { name, hash } => out.tag(5).field(name).field(hash),
+            Self::GrantRole { user, role } => out.tag(6).field(user).field(role),
+            Self::RevokeRole { user, role } => out.tag(7).field(user).field(role),
+            Self::AddRole { name } => out.tag(8).field(name),
+            Self::DeleteRole { name } => out.tag(9).field(name),
+            Self::GrantKeys { role, grant } => out.tag(10).field(role).field(grant),
+            Self::RevokeKeys { role, keys } => out.tag(11).field(role).field(keys),
+            Self::ShareKey { key } => out.tag(12).field(key),
+        };
     }
+}
 
-    /// Reads what [`Self::encode_to`] wrote.
+impl AccessChange {
+    /// Reads what [`Encode::encode_to`] wrote.
     ///
     /// # Errors
     /// When the bytes are none of these.

@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::{AccessChange, AccessRefusal, Author, MONITORING, Need, ROOT, Request};
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::keyspace::{KeyRange, KeySet};
 
 mod etcd;
@@ -58,16 +58,17 @@ pub struct Grant {
     pub right: Right,
 }
 
-impl Grant {
-    pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
-        self.keys.encode_to(out);
-        out.push(match self.right {
+impl Encode for Grant {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.keys).tag(match self.right {
             Right::Read => 1,
             Right::Write => 2,
             Right::ReadWrite => 3,
         });
     }
+}
 
+impl Grant {
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         let keys = KeyRange::decode_from(r)?;
         let right = match r.u8("right")? {
@@ -501,24 +502,15 @@ impl Rules {
     /// # Errors
     /// [`AccessRefusal::TooMany`] if it would be larger than rules may be.
     pub fn encode(&self) -> Result<Vec<u8>, AccessRefusal> {
-        let mut out = vec![RULES_VERSION, u8::from(self.enabled)];
-        out.put_u64_le(self.revision);
-        out.put_u64_le(self.logins_since);
-        put_bytes(&mut out, self.members_key.as_bytes());
-        put_count(&mut out, self.users.len());
+        let mut out = vec![RULES_VERSION];
+        out.field(&self.enabled).field(&self.revision).field(&self.logins_since).field(&self.members_key);
+        out.length(self.users.len());
         for (name, user) in &self.users {
-            put_bytes(&mut out, name.as_bytes());
-            put_bytes(&mut out, user.hash.as_bytes());
-            out.push(u8::from(user.no_password));
-            out.put_u64_le(user.since);
-            put_count(&mut out, user.roles.len());
-            user.roles.iter().for_each(|role| put_bytes(&mut out, role.as_bytes()));
+            out.field(name).field(&user.hash).field(&user.no_password).field(&user.since).list(&user.roles);
         }
-        put_count(&mut out, self.roles.len());
+        out.length(self.roles.len());
         for (name, role) in &self.roles {
-            put_bytes(&mut out, name.as_bytes());
-            put_count(&mut out, role.grants.len());
-            role.grants.iter().for_each(|grant| grant.encode_to(&mut out));
+            out.field(name).list(&role.grants);
         }
         if out.len() > MAX_BYTES { Err(AccessRefusal::TooMany) } else { Ok(out) }
     }
@@ -528,34 +520,29 @@ impl Rules {
     /// # Errors
     /// When the bytes are no rules.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut r = Reader::new(bytes);
-        r.version("users and roles", RULES_VERSION)?;
-        let enabled = r.bool("whether authentication is enabled")?;
-        let (revision, logins_since) = (r.u64("revision of the rules")?, r.u64("first revision of logins")?);
-        let members_key = r.string("key of the members")?;
-        let mut users = BTreeMap::new();
-        for _ in 0..r.u32("users")? {
-            let name = r.string("user")?;
-            let (hash, no_password) = (r.string("password hash")?, r.bool("no password")?);
-            let since = r.u64("revision of the user")?;
-            let mut roles = BTreeSet::new();
+        read_versioned(bytes, "users and roles", RULES_VERSION, |r| {
+            let enabled = r.bool("whether authentication is enabled")?;
+            let (revision, logins_since) =
+                (r.u64("revision of the rules")?, r.u64("first revision of logins")?);
+            let members_key = r.string("key of the members")?;
+            let mut users = BTreeMap::new();
+            for _ in 0..r.u32("users")? {
+                let name = r.string("user")?;
+                let (hash, no_password) = (r.string("password hash")?, r.bool("no password")?);
+                let since = r.u64("revision of the user")?;
+                let roles = r.list("roles", |r| r.string("role"))?.into_iter().collect();
+                let user = User { hash, no_password, roles, since, rights: OnceLock::new() };
+                users.insert(name, Arc::new(user));
+            }
+            let mut roles = BTreeMap::new();
             for _ in 0..r.u32("roles")? {
-                roles.insert(r.string("role")?);
+                roles.insert(
+                    r.string("role")?,
+                    Arc::new(Role { grants: r.list("rights", Grant::decode_from)? }),
+                );
             }
-            let user = User { hash, no_password, roles, since, rights: OnceLock::new() };
-            users.insert(name, Arc::new(user));
-        }
-        let mut roles = BTreeMap::new();
-        for _ in 0..r.u32("roles")? {
-            let name = r.string("role")?;
-            let mut grants = Vec::new();
-            for _ in 0..r.u32("rights")? {
-                grants.push(Grant::decode_from(&mut r)?);
-            }
-            roles.insert(name, Arc::new(Role { grants }));
-        }
-        r.finish()?;
-        Ok(Self { enabled, revision, logins_since, members_key, users, roles, hash: OnceLock::new() })
+            Ok(Self { enabled, revision, logins_since, members_key, users, roles, hash: OnceLock::new() })
+        })
     }
 }
 
@@ -564,10 +551,6 @@ enum Verdict<E> {
     Refused(AccessRefusal),
     /// The keys of a lease, on which it depends, can't be read.
     Unknown(E),
-}
-
-fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("rules are limited far below 2^32 parts"));
 }
 
 /// Refuses to change what every cluster has alike.

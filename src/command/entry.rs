@@ -4,12 +4,10 @@
 //! who waits for it. So the leader puts small writes that wait together into one, each as the node that
 //! took it has encoded it.
 
-use bytes::BufMut as _;
 use serde::{Deserialize, Serialize};
 
-use super::txn::{put_list, read_list};
 use super::{Command, Head, Proposal, Txn, read_head};
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Reader, Writer as _};
 
 /// The first byte of an entry with several commands; no feature level is as high.
 const SHARED: u8 = 0xff;
@@ -49,8 +47,7 @@ impl Proposal {
         }
         let sizes = commands.iter().map(|command| size_of::<u32>() + command.as_bytes().len());
         let mut out = Vec::with_capacity(1 + size_of::<u32>() + sizes.sum::<usize>());
-        out.put_u8(SHARED);
-        put_list(&mut out, &commands, |out, command| put_bytes(out, command.as_bytes()));
+        out.tag(SHARED).list(&commands);
         Some((Self::from_bytes(out.into()), count))
     }
 
@@ -68,7 +65,7 @@ impl Proposal {
         }
         let mut r = Reader::new(self.as_bytes().clone());
         r.u8("mark")?;
-        let commands = read_list(&mut r, "commands", |r| r.bytes("command").map(Self::from_bytes))?;
+        let commands = r.list("commands", |r| r.bytes("command").map(Self::from_bytes))?;
         r.finish()?;
         Ok(commands)
     }

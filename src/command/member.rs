@@ -4,13 +4,11 @@
 //! Raft knows members by number and address and needs no more, so a card changes nothing but lists. A node
 //! that was started by etcd's options writes its own. A member that is to come has one before it runs.
 
-use bytes::BufMut;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::txn::{put_list, read_list};
 use crate::NodeId;
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 
 /// The highest id that is made of URLs: programs that read JSON keep all up to it exact.
 const MAX_ID: NodeId = (1 << 53) - 1;
@@ -49,41 +47,31 @@ pub enum MemberChange {
 impl MemberCard {
     /// Appends the form that is stored and sent.
     pub(crate) fn encode_to(&self, out: &mut Vec<u8>) {
-        put_bytes(out, self.name.as_bytes());
-        for urls in [&self.peer_urls, &self.client_urls] {
-            put_list(out, urls, |out, url| put_bytes(out, url.as_bytes()));
-        }
-        put_option(out, self.will_vote.as_ref(), |out, votes| out.push(u8::from(*votes)));
+        out.field(&self.name).list(&self.peer_urls).list(&self.client_urls).field(&self.will_vote);
     }
 
     /// Reads what [`Self::encode_to`] wrote.
     pub(crate) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             name: r.string("name")?,
-            peer_urls: read_list(r, "URLs for peers", |r| r.string("URL"))?,
-            client_urls: read_list(r, "URLs for clients", |r| r.string("URL"))?,
+            peer_urls: r.list("URLs for peers", |r| r.string("URL"))?,
+            client_urls: r.list("URLs for clients", |r| r.string("URL"))?,
             will_vote: r.option("vote", |r| r.bool("vote"))?,
         })
     }
 }
 
-impl MemberChange {
-    /// Appends the form that is stored and sent.
-    pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
+impl Encode for MemberChange {
+    fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Write { id, card } => {
-                out.push(1);
-                out.put_u64_le(*id);
-                card.encode_to(out);
-            }
-            Self::Remove { id } => {
-                out.push(2);
-                out.put_u64_le(*id);
-            }
+            Self::Write { id, card } => card.encode_to(out.tag(1).field(id)),
+            Self::Remove { id } => id.encode_to(out.tag(2)),
         }
     }
+}
 
-    /// Reads what [`Self::encode_to`] wrote.
+impl MemberChange {
+    /// Reads what [`Encode::encode_to`] wrote.
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("change of a card")? {
             1 => Ok(Self::Write { id: r.u64("member")?, card: MemberCard::decode_from(r)? }),

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::json_bytes;
-use super::txn::{MAX_TXN_DEPTH, put_list, read_list};
+use super::txn::MAX_TXN_DEPTH;
 use crate::access::AccessRefusal;
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::edge::inflight::{AnswerBytes, InflightBytes};
 use crate::keyspace::{KeyValue, RangeResult, Record};
 
@@ -272,129 +272,66 @@ impl Outcome {
     /// The bytes that are stored for idempotency and sent to a forwarding node.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(32);
-        out.push(OUTCOME_VERSION);
-        out.put_i64_le(self.revision);
+        out.tag(OUTCOME_VERSION).field(&self.revision);
         match &self.result {
-            OutcomeResult::Nothing => out.push(0),
-            OutcomeResult::Put { created, version } => {
-                out.push(1);
-                out.push(u8::from(*created));
-                out.put_i64_le(*version);
-            }
-            OutcomeResult::Deleted { count } => {
-                out.push(2);
-                out.put_u64_le(*count);
-            }
-            OutcomeResult::Rejected(rejection) => put_rejection(&mut out, rejection),
-            OutcomeResult::Txn(txn) => {
-                out.push(6);
-                put_txn(&mut out, txn);
-            }
-            OutcomeResult::Compacted => out.push(7),
-            OutcomeResult::LeaseGranted { id, ttl } => {
-                out.push(8);
-                out.put_i64_le(*id);
-                out.put_i64_le(*ttl);
-            }
-            OutcomeResult::LeaseRevoked { more } => {
-                out.push(9);
-                out.push(u8::from(*more));
-            }
-            OutcomeResult::LeasesRenewed { ttls } => {
-                out.push(10);
-                put_list(&mut out, ttls, |out, ttl| out.put_i64_le(*ttl));
-            }
-            OutcomeResult::Alarm { was_raised } => {
-                out.push(17);
-                out.push(u8::from(*was_raised));
-            }
-        }
+            OutcomeResult::Nothing => out.tag(0),
+            OutcomeResult::Put { created, version } => out.tag(1).field(created).field(version),
+            OutcomeResult::Deleted { count } => out.tag(2).field(count),
+            OutcomeResult::Rejected(rejection) => out.field(rejection),
+            OutcomeResult::Txn(txn) => out.tag(6).field(txn),
+            OutcomeResult::Compacted => out.tag(7),
+            OutcomeResult::LeaseGranted { id, ttl } => out.tag(8).field(id).field(ttl),
+            OutcomeResult::LeaseRevoked { more } => out.tag(9).field(more),
+            OutcomeResult::LeasesRenewed { ttls } => out.tag(10).list(ttls),
+            OutcomeResult::Alarm { was_raised } => out.tag(17).field(was_raised),
+        };
         out
     }
 
     /// Reads what [`Self::encode`] wrote.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut r = Reader::new(bytes);
-        r.version("outcome", OUTCOME_VERSION)?;
-        let revision = r.i64("revision")?;
-        let result = match r.u8("outcome")? {
-            0 => OutcomeResult::Nothing,
-            1 => OutcomeResult::Put { created: r.bool("created")?, version: r.i64("version")? },
-            2 => OutcomeResult::Deleted { count: r.u64("count")? },
-            6 => OutcomeResult::Txn(read_txn(&mut r, MAX_TXN_DEPTH)?),
-            7 => OutcomeResult::Compacted,
-            8 => OutcomeResult::LeaseGranted { id: r.i64("lease")?, ttl: r.i64("time to live")? },
-            9 => OutcomeResult::LeaseRevoked { more: r.bool("more keys")? },
-            10 => OutcomeResult::LeasesRenewed {
-                ttls: read_list(&mut r, "times to live", |r| r.i64("time to live"))?,
-            },
-            17 => OutcomeResult::Alarm { was_raised: r.bool("was raised")? },
-            tag => OutcomeResult::Rejected(read_rejection(&mut r, tag)?),
-        };
-        r.finish()?;
-        Ok(Self { revision, result })
+        read_versioned(bytes, "outcome", OUTCOME_VERSION, |r| {
+            let revision = r.i64("revision")?;
+            let result = match r.u8("outcome")? {
+                0 => OutcomeResult::Nothing,
+                1 => OutcomeResult::Put { created: r.bool("created")?, version: r.i64("version")? },
+                2 => OutcomeResult::Deleted { count: r.u64("count")? },
+                6 => OutcomeResult::Txn(read_txn(r, MAX_TXN_DEPTH)?),
+                7 => OutcomeResult::Compacted,
+                8 => OutcomeResult::LeaseGranted { id: r.i64("lease")?, ttl: r.i64("time to live")? },
+                9 => OutcomeResult::LeaseRevoked { more: r.bool("more keys")? },
+                10 => {
+                    OutcomeResult::LeasesRenewed { ttls: r.list("times to live", |r| r.i64("time to live"))? }
+                }
+                17 => OutcomeResult::Alarm { was_raised: r.bool("was raised")? },
+                tag => OutcomeResult::Rejected(read_rejection(r, tag)?),
+            };
+            Ok(Self { revision, result })
+        })
     }
 }
 
-fn put_rejection(out: &mut Vec<u8>, rejection: &Rejection) {
-    match rejection {
-        Rejection::ConditionFailed { mod_revision } => {
-            out.push(3);
-            out.put_i64_le(*mod_revision);
-        }
-        Rejection::IdempotencyMismatch => out.push(4),
-        Rejection::Undecodable(why) => {
-            out.push(5);
-            put_bytes(out, why.as_bytes());
-        }
-        Rejection::LeaseNotFound { id } => {
-            out.push(11);
-            out.put_i64_le(*id);
-        }
-        Rejection::LeaseExists { id } => {
-            out.push(12);
-            out.put_i64_le(*id);
-        }
-        Rejection::KeyNotFound => out.push(13),
-        Rejection::Compacted { requested, oldest } => {
-            out.push(14);
-            out.put_i64_le(*requested);
-            out.put_i64_le(*oldest);
-        }
-        Rejection::FutureRevision { requested, current } => {
-            out.push(15);
-            out.put_i64_le(*requested);
-            out.put_i64_le(*current);
-        }
-        Rejection::AnswerForgotten { revision } => {
-            out.push(16);
-            out.put_i64_le(*revision);
-        }
-        Rejection::NoSpace { member } => {
-            out.push(18);
-            out.put_u64_le(*member);
-        }
-        Rejection::Corrupt { member } => {
-            out.push(19);
-            out.put_u64_le(*member);
-        }
-        Rejection::DeletionTooLarge { max_keys, max_bytes } => {
-            out.push(20);
-            out.put_u64_le(*max_keys);
-            out.put_u64_le(*max_bytes);
-        }
-        Rejection::ScanTooLarge { max_keys, max_bytes } => {
-            out.push(21);
-            out.put_u64_le(*max_keys);
-            out.put_u64_le(*max_bytes);
-        }
-        Rejection::Access(refusal) => out.extend([22, refusal.number()]),
-        Rejection::QuotaExceeded { prefix, limit, bytes } => {
-            out.push(23);
-            put_bytes(out, prefix);
-            out.put_u64_le(*limit);
-            out.put_u64_le(*bytes);
-        }
+impl Encode for Rejection {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::ConditionFailed { mod_revision } => out.tag(3).field(mod_revision),
+            Self::IdempotencyMismatch => out.tag(4),
+            Self::Undecodable(why) => out.tag(5).field(why),
+            Self::LeaseNotFound { id } => out.tag(11).field(id),
+            Self::LeaseExists { id } => out.tag(12).field(id),
+            Self::KeyNotFound => out.tag(13),
+            Self::Compacted { requested, oldest } => out.tag(14).field(requested).field(oldest),
+            Self::FutureRevision { requested, current } => out.tag(15).field(requested).field(current),
+            Self::AnswerForgotten { revision } => out.tag(16).field(revision),
+            Self::NoSpace { member } => out.tag(18).field(member),
+            Self::Corrupt { member } => out.tag(19).field(member),
+            Self::DeletionTooLarge { max_keys, max_bytes } => out.tag(20).field(max_keys).field(max_bytes),
+            Self::ScanTooLarge { max_keys, max_bytes } => out.tag(21).field(max_keys).field(max_bytes),
+            Self::Access(refusal) => out.tag(22).tag(refusal.number()),
+            Self::QuotaExceeded { prefix, limit, bytes } => {
+                out.tag(23).field(prefix).field(limit).field(bytes)
+            }
+        };
     }
 }
 
@@ -427,33 +364,25 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
     })
 }
 
-fn put_txn(out: &mut Vec<u8>, txn: &TxnOutcome) {
-    out.push(u8::from(txn.succeeded));
-    put_list(out, &txn.responses, |out, response| match response {
-        OpOutcome::Put { revision, previous } => {
-            out.push(1);
-            out.put_i64_le(*revision);
-            put_option(out, previous.as_ref(), put_key_value);
-        }
-        OpOutcome::Deleted { revision, count, previous } => {
-            out.push(2);
-            out.put_i64_le(*revision);
-            out.put_u64_le(*count);
-            put_list(out, previous, put_key_value);
-        }
-        OpOutcome::Range { revision, found } => {
-            out.push(3);
-            out.put_i64_le(*revision);
-            put_list(out, &found.items, put_key_value);
-            out.push(u8::from(found.more));
-            out.put_u64_le(found.count);
-            out.push(u8::from(found.truncated));
-        }
-        OpOutcome::Txn(txn) => {
-            out.push(4);
-            put_txn(out, txn);
-        }
-    });
+impl Encode for TxnOutcome {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.succeeded).list(&self.responses);
+    }
+}
+
+impl Encode for OpOutcome {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Put { revision, previous } => out.tag(1).field(revision).field(previous),
+            Self::Deleted { revision, count, previous } => {
+                out.tag(2).field(revision).field(count).list(previous)
+            }
+            Self::Range { revision, found: RangeResult { items, more, count, truncated, counted: _ } } => {
+                out.tag(3).field(revision).list(items).field(more).field(count).field(truncated)
+            }
+            Self::Txn(txn) => out.tag(4).field(txn),
+        };
+    }
 }
 
 fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
@@ -461,7 +390,7 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
         return Err(DecodeError::TooDeep { field: "nested answer", limit: MAX_TXN_DEPTH });
     };
     let succeeded = r.bool("succeeded")?;
-    let responses = read_list(r, "answers", |r| match r.u8("answer")? {
+    let responses = r.list("answers", |r| match r.u8("answer")? {
         1 => Ok(OpOutcome::Put {
             revision: r.i64("revision")?,
             previous: r.option("previous", read_key_value)?,
@@ -469,12 +398,12 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
         2 => Ok(OpOutcome::Deleted {
             revision: r.i64("revision")?,
             count: r.u64("count")?,
-            previous: read_list(r, "previous", read_key_value)?,
+            previous: r.list("previous", read_key_value)?,
         }),
         3 => Ok(OpOutcome::Range {
             revision: r.i64("revision")?,
             found: RangeResult {
-                items: read_list(r, "items", read_key_value)?,
+                items: r.list("items", read_key_value)?,
                 more: r.bool("more")?,
                 count: r.u64("count")?,
                 truncated: r.bool("truncated")?,
@@ -487,13 +416,16 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
     Ok(TxnOutcome { succeeded, responses, counted: AnswerBytes::default() })
 }
 
-fn put_key_value(out: &mut Vec<u8>, item: &KeyValue) {
-    put_bytes(out, &item.key);
-    let Record { value, create_revision, mod_revision, version, lease } = &item.record;
-    for number in [create_revision, mod_revision, version, lease] {
-        out.put_i64_le(*number);
+impl Encode for KeyValue {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        let Record { value, create_revision, mod_revision, version, lease } = &self.record;
+        out.field(&self.key)
+            .field(create_revision)
+            .field(mod_revision)
+            .field(version)
+            .field(lease)
+            .field(value);
     }
-    put_bytes(out, value);
 }
 
 fn read_key_value(r: &mut Reader) -> Result<KeyValue, DecodeError> {

@@ -1,10 +1,10 @@
 //! Changes of quotas: of how many bytes all keys with a prefix may take together.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::json_bytes;
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 
 /// A change of the quotas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,28 +35,18 @@ pub enum QuotaChange {
     },
 }
 
-impl QuotaChange {
-    /// Appends the form that is stored and sent.
-    pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
+impl Encode for QuotaChange {
+    fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Set { prefix, limit } => {
-                out.push(1);
-                put_bytes(out, prefix);
-                out.put_u64_le(*limit);
-            }
-            Self::Remove { prefix } => {
-                out.push(2);
-                put_bytes(out, prefix);
-            }
-            Self::Count { prefix, from } => {
-                out.push(3);
-                put_bytes(out, prefix);
-                put_bytes(out, from);
-            }
-        }
+            Self::Set { prefix, limit } => out.tag(1).field(prefix).field(limit),
+            Self::Remove { prefix } => out.tag(2).field(prefix),
+            Self::Count { prefix, from } => out.tag(3).field(prefix).field(from),
+        };
     }
+}
 
-    /// Reads what [`Self::encode_to`] wrote.
+impl QuotaChange {
+    /// Reads what [`Encode::encode_to`] wrote.
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("change of a quota")? {
             1 => Ok(Self::Set { prefix: r.bytes("prefix")?, limit: r.u64("limit")? }),

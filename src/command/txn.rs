@@ -1,11 +1,11 @@
 //! Transactions: compares, then one of two lists of operations, all at one
 //! revision (etcd's `Txn`).
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::json_bytes;
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
 use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
 
 /// How deep transactions may be nested in one another.
@@ -141,82 +141,45 @@ impl Txn {
             })
     }
 
-    pub(super) fn encode_to(&self, out: &mut Vec<u8>) {
-        put_list(out, &self.compares, |out, compare| {
-            compare.keys.encode_to(out);
-            out.push(match compare.relation {
-                Relation::Equal => 1,
-                Relation::Greater => 2,
-                Relation::Less => 3,
-                Relation::NotEqual => 4,
-            });
-            let (tag, number) = match &compare.target {
-                Target::Version(number) => (1, number),
-                Target::CreateRevision(number) => (2, number),
-                Target::ModRevision(number) => (3, number),
-                Target::Lease(number) => (4, number),
-                Target::Value(value) => {
-                    out.push(5);
-                    put_bytes(out, value);
-                    return;
-                }
-            };
-            out.push(tag);
-            out.put_i64_le(*number);
-        });
-        put_list(out, &self.success, put_op);
-        put_list(out, &self.failure, put_op);
-    }
-
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         read_txn(r, MAX_TXN_DEPTH)
     }
 }
 
-pub(super) fn put_list<T>(out: &mut Vec<u8>, items: &[T], mut put: impl FnMut(&mut Vec<u8>, &T)) {
-    out.put_u32_le(u32::try_from(items.len()).expect("lists are limited far below 2^32 items"));
-    for item in items {
-        put(out, item);
+impl Encode for Txn {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.list(&self.compares).list(&self.success).list(&self.failure);
     }
 }
 
-pub(super) fn read_list<T>(
-    r: &mut Reader,
-    field: &'static str,
-    mut read: impl FnMut(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    let count = r.u32(field)? as usize;
-    // Every item takes a byte at least, so a forged count allocates no more than
-    // the input that it came with.
-    let mut items = Vec::with_capacity(count.min(r.remaining()).min(1024));
-    for _ in 0..count {
-        items.push(read(r)?);
+impl Encode for Op {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Put(put) => {
+                out.tag(1).field(&put.key).field(&put.value).field(&put.lease).field(&put.want_previous)
+            }
+            Self::Delete(delete) => out.tag(2).field(&delete.keys).field(&delete.want_previous),
+            Self::Range(request) => out.tag(3).field(request),
+            Self::Txn(txn) => out.tag(4).field(txn),
+        };
     }
-    Ok(items)
 }
 
-fn put_op(out: &mut Vec<u8>, op: &Op) {
-    match op {
-        Op::Put(put) => {
-            out.push(1);
-            put_bytes(out, &put.key);
-            put_option(out, put.value.as_ref(), |out, value| put_bytes(out, value));
-            put_option(out, put.lease.as_ref(), |out, lease| out.put_i64_le(*lease));
-            out.push(u8::from(put.want_previous));
-        }
-        Op::Delete(delete) => {
-            out.push(2);
-            delete.keys.encode_to(out);
-            out.push(u8::from(delete.want_previous));
-        }
-        Op::Range(request) => {
-            out.push(3);
-            put_range_request(out, request);
-        }
-        Op::Txn(txn) => {
-            out.push(4);
-            txn.encode_to(out);
-        }
+impl Encode for Compare {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.keys).tag(match self.relation {
+            Relation::Equal => 1,
+            Relation::Greater => 2,
+            Relation::Less => 3,
+            Relation::NotEqual => 4,
+        });
+        match &self.target {
+            Target::Version(number) => out.tag(1).field(number),
+            Target::CreateRevision(number) => out.tag(2).field(number),
+            Target::ModRevision(number) => out.tag(3).field(number),
+            Target::Lease(number) => out.tag(4).field(number),
+            Target::Value(value) => out.tag(5).field(value),
+        };
     }
 }
 
@@ -225,9 +188,9 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<Txn, DecodeError> {
         return Err(DecodeError::TooDeep { field: "nested transaction", limit: MAX_TXN_DEPTH });
     };
     Ok(Txn {
-        compares: read_list(r, "compares", read_compare)?,
-        success: read_list(r, "operations", |r| read_op(r, depth))?,
-        failure: read_list(r, "operations", |r| read_op(r, depth))?,
+        compares: r.list("compares", read_compare)?,
+        success: r.list("operations", |r| read_op(r, depth))?,
+        failure: r.list("operations", |r| read_op(r, depth))?,
     })
 }
 
@@ -274,27 +237,36 @@ const COUNT_ONLY: u8 = 2;
 const DESCENDING: u8 = 1;
 const FIRST_ONLY: u8 = 2;
 
-fn put_range_request(out: &mut Vec<u8>, request: &RangeRequest) {
-    request.keys.encode_to(out);
-    put_option(out, request.at.as_ref(), |out, at| out.put_i64_le(*at));
-    put_option(out, request.limit.as_ref(), |out, limit| out.put_u64_le(*limit));
-    put_option(out, request.sort.as_ref(), |out, sort| {
-        out.push(match sort.by {
+impl Encode for RangeRequest {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        let flags = u8::from(self.keys_only) * KEYS_ONLY + u8::from(self.count_only) * COUNT_ONLY;
+        let bounds = self.revisions.any().then_some(self.revisions);
+        out.field(&self.keys)
+            .field(&self.at)
+            .field(&self.limit)
+            .field(&self.sort)
+            .field(&flags)
+            .field(&bounds);
+    }
+}
+
+impl Encode for Sort {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.tag(match self.by {
             SortBy::Key => 1,
             SortBy::Version => 2,
             SortBy::CreateRevision => 3,
             SortBy::ModRevision => 4,
             SortBy::Value => 5,
         });
-        out.push(u8::from(sort.descending) * DESCENDING + u8::from(sort.first_only) * FIRST_ONLY);
-    });
-    out.push(u8::from(request.keys_only) * KEYS_ONLY + u8::from(request.count_only) * COUNT_ONLY);
-    let bounds = request.revisions.any().then_some(&request.revisions);
-    put_option(out, bounds, |out, bounds| {
-        for bound in [bounds.min_mod, bounds.max_mod, bounds.min_create, bounds.max_create] {
-            out.put_i64_le(bound);
-        }
-    });
+        out.push(u8::from(self.descending) * DESCENDING + u8::from(self.first_only) * FIRST_ONLY);
+    }
+}
+
+impl Encode for RevisionBounds {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.min_mod).field(&self.max_mod).field(&self.min_create).field(&self.max_create);
+    }
 }
 
 fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
