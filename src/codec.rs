@@ -277,13 +277,18 @@ impl Reader {
         mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.u32(field)? as usize;
-        // The count is the sender's word, and an item takes many times the memory of the byte that could
-        // stand for it: room for as many as there are bytes in a large message would be gigabytes.
-        let mut items = Vec::with_capacity(count.min(self.remaining()).min(MAX_RESERVED_ITEMS));
+        let mut items = Vec::with_capacity(self.reserved(count));
         for _ in 0..count {
             items.push(read(self)?);
         }
         Ok(items)
+    }
+
+    /// How many items of a list to make room for. The count is the sender's word, and an item takes many
+    /// times the memory of the byte that could stand for it: room for as many as there are bytes in a large
+    /// message would be gigabytes.
+    fn reserved(&self, count: usize) -> usize {
+        count.min(self.remaining()).min(MAX_RESERVED_ITEMS)
     }
 
     /// Reads the version byte of `what` and refuses any but `known`.
@@ -312,6 +317,14 @@ impl Reader {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_claimed_count_makes_little_room() {
+        let large = Reader::new(vec![0; 1 << 20].into());
+        assert_eq!(large.reserved(u32::MAX as usize), MAX_RESERVED_ITEMS);
+        assert_eq!(large.reserved(7), 7);
+        assert_eq!(Reader::new(Bytes::new()).reserved(7), 0);
+    }
 
     proptest! {
         #[test]

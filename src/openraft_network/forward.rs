@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::wire::WIRE_VERSION;
 use crate::NodeId;
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
 use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::edge::inflight::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::error::Error;
@@ -71,38 +71,21 @@ impl ForwardRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
-            Self::Write(proposals) => {
-                out.push(1);
-                out.put_u32_le(count(proposals.len()));
-                for proposal in proposals {
-                    put_bytes(&mut out, proposal.as_bytes());
-                }
-            }
-            Self::ReadIndex => out.push(2),
-            Self::Committed => out.push(3),
-        }
+            Self::Write(proposals) => out.tag(1).list(proposals),
+            Self::ReadIndex => out.tag(2),
+            Self::Committed => out.tag(3),
+        };
         out.into()
     }
 
     /// Reads what [`Self::encode`] wrote.
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
-        let mut r = Reader::new(input);
-        r.version("forwarded request", WIRE_VERSION)?;
-        let request = match r.u8("forwarded request")? {
-            1 => {
-                let count = r.u32("proposal count")? as usize;
-                let mut proposals = Vec::with_capacity(count.min(r.remaining()));
-                for _ in 0..count {
-                    proposals.push(Proposal::from_bytes(r.bytes("proposal")?));
-                }
-                Self::Write(proposals)
-            }
-            2 => Self::ReadIndex,
-            3 => Self::Committed,
-            tag => return Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
-        };
-        r.finish()?;
-        Ok(request)
+        read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
+            1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
+            2 => Ok(Self::ReadIndex),
+            3 => Ok(Self::Committed),
+            tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
+        })
     }
 }
 
@@ -111,19 +94,9 @@ impl ForwardResponse {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
-            Self::Write { results, applied_index } => {
-                out.push(1);
-                out.put_u32_le(count(results.len()));
-                for result in results {
-                    put_result(&mut out, result, |out, outcome| put_bytes(out, &outcome.encode()));
-                }
-                out.put_u64_le(*applied_index);
-            }
-            Self::ReadIndex(result) => {
-                out.push(2);
-                put_result(&mut out, result, |out, index| out.put_u64_le(*index));
-            }
-        }
+            Self::Write { results, applied_index } => out.tag(1).list(results).field(applied_index),
+            Self::ReadIndex(result) => out.tag(2).field(result),
+        };
         out.into()
     }
 
@@ -144,51 +117,41 @@ impl ForwardResponse {
         // A part that is kept must not keep all of a large answer.
         let apart = input.len() > UNCOUNTED_ANSWER_BYTES;
         let own = |bytes: Bytes| if apart { Bytes::copy_from_slice(&bytes) } else { bytes };
-        let mut r = Reader::new(input);
-        r.version("forwarded answer", WIRE_VERSION)?;
-        let response = match r.u8("forwarded answer")? {
+        let outcome = |r: &mut Reader| Outcome::decode(own(r.bytes("outcome")?));
+        read_versioned(input, "forwarded answer", WIRE_VERSION, |r| match r.u8("forwarded answer")? {
             1 => {
-                let count = r.u32("result count")? as usize;
-                let mut results = Vec::with_capacity(count.min(r.remaining()));
-                for _ in 0..count {
-                    results.push(read_result(&mut r, |r| Outcome::decode(own(r.bytes("outcome")?)))?);
-                }
-                Self::Write { results, applied_index: r.u64("applied index")? }
+                let results = r.list("result count", |r| read_result(r, outcome))?;
+                Ok(Self::Write { results, applied_index: r.u64("applied index")? })
             }
-            2 => Self::ReadIndex(read_result(&mut r, |r| r.u64("read index"))?),
-            tag => return Err(DecodeError::UnknownTag { field: "forwarded answer", tag }),
-        };
-        r.finish()?;
-        Ok(response)
+            2 => read_result(r, |r| r.u64("read index")).map(Self::ReadIndex),
+            tag => Err(DecodeError::UnknownTag { field: "forwarded answer", tag }),
+        })
     }
 }
 
-fn count(len: usize) -> u32 {
-    u32::try_from(len).expect("a forwarded batch is bounded")
+impl Encode for Outcome {
+    /// As one byte string, so that it can be kept apart from the rest of an answer.
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_bytes(out, &self.encode());
+    }
 }
 
-fn put_result<T>(out: &mut Vec<u8>, result: &Result<T, ForwardError>, write: impl FnOnce(&mut Vec<u8>, &T)) {
-    match result {
-        Ok(value) => {
-            out.push(0);
-            write(out, value);
-        }
-        Err(ForwardError::NotLeader { leader }) => {
-            out.push(1);
-            put_option(out, leader.as_ref(), |out, (id, addr)| {
-                out.put_u64_le(*id);
-                put_bytes(out, addr.as_bytes());
-            });
-        }
-        Err(ForwardError::Unavailable(reason)) => {
-            out.push(2);
-            put_bytes(out, reason.as_bytes());
-        }
-        Err(ForwardError::Unknown(reason)) => {
-            out.push(3);
-            put_bytes(out, reason.as_bytes());
-        }
-        Err(ForwardError::NotMember) => out.push(4),
+impl Encode for (NodeId, String) {
+    /// A leader and its address.
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.0).field(&self.1);
+    }
+}
+
+impl<T: Encode> Encode for Result<T, ForwardError> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Ok(value) => out.tag(0).field(value),
+            Err(ForwardError::NotLeader { leader }) => out.tag(1).field(leader),
+            Err(ForwardError::Unavailable(reason)) => out.tag(2).field(reason),
+            Err(ForwardError::Unknown(reason)) => out.tag(3).field(reason),
+            Err(ForwardError::NotMember) => out.tag(4),
+        };
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -15,12 +15,9 @@ use openraft::raft::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::config::MOST_REQUEST_BYTES;
-use crate::store::log_codec::{
-    put_entry, put_log_id, put_stored_membership, put_vote, read_entry, read_log_id, read_stored_membership,
-    read_vote,
-};
+use crate::store::log_codec::{read_entry, read_log_id, read_stored_membership, read_vote};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Version of every binary peer message.
@@ -40,8 +37,6 @@ pub const MAX_FRAME_BYTES: usize = 64 << 20;
 // Beside the largest request, a message that forwards writes has up to 1 MiB of smaller ones.
 const _: () = assert!(MOST_REQUEST_BYTES + (2 << 20) <= MAX_FRAME_BYTES);
 
-/// Room that is made for the items of a list before they are read.
-const MAX_RESERVED_ITEMS: usize = 1024;
 /// Room that is made for the rest of a frame before it has arrived, in bytes.
 const MAX_RESERVED_BYTES: usize = 1 << 20;
 
@@ -99,40 +94,19 @@ pub trait Message: Sized + Serialize + DeserializeOwned {
     /// Reads a whole message; bytes are shared with `input`.
     fn decode(encoding: Encoding, input: Bytes) -> Result<Self, WireError> {
         match encoding {
-            Encoding::Binary => {
-                let mut r = Reader::new(input);
-                r.version("peer message", WIRE_VERSION)?;
-                let message = Self::read(&mut r)?;
-                r.finish()?;
-                Ok(message)
-            }
+            Encoding::Binary => Ok(read_versioned(input, "peer message", WIRE_VERSION, Self::read)?),
             Encoding::Json => Ok(serde_json::from_slice(&input)?),
         }
     }
-}
-
-fn put_log_id_option(out: &mut Vec<u8>, id: Option<&LogId>) {
-    put_option(out, id, put_log_id);
 }
 
 fn read_log_id_option(r: &mut Reader) -> Result<Option<LogId>, DecodeError> {
     r.option("log id", read_log_id)
 }
 
-/// For how many of the `count` items of a list room is made before they are read.
-///
-/// The count is the sender's word, and an item takes many times the memory of the
-/// byte that could stand for it: room for as many as there are bytes in a large
-/// message would be gigabytes.
-fn reserved(count: usize, r: &Reader) -> usize {
-    count.min(r.remaining()).min(MAX_RESERVED_ITEMS)
-}
-
 impl Message for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        put_vote(out, &self.vote);
-        put_log_id_option(out, self.last_log_id.as_ref());
-        out.push(u8::from(self.leadership_transfer));
+        out.field(&self.vote).field(&self.last_log_id).field(&self.leadership_transfer);
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -145,9 +119,7 @@ impl Message for VoteRequest<TypeConfig> {
 
 impl Message for VoteResponse<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        put_vote(out, &self.vote);
-        out.push(u8::from(self.vote_granted));
-        put_log_id_option(out, self.last_log_id.as_ref());
+        out.field(&self.vote).field(&self.vote_granted).field(&self.last_log_id);
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -160,43 +132,25 @@ impl Message for VoteResponse<TypeConfig> {
 
 impl Message for AppendEntriesRequest<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        put_vote(out, &self.vote);
-        put_log_id_option(out, self.prev_log_id.as_ref());
-        put_log_id_option(out, self.leader_commit.as_ref());
-        let count = u32::try_from(self.entries.len()).expect("an append holds a few thousand entries");
-        out.put_u32_le(count);
-        for entry in &self.entries {
-            put_entry(out, entry);
-        }
+        out.field(&self.vote).field(&self.prev_log_id).field(&self.leader_commit).list(&self.entries);
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let vote = read_vote(r)?;
         let prev_log_id = read_log_id_option(r)?;
         let leader_commit = read_log_id_option(r)?;
-        let count = r.u32("entry count")? as usize;
-        let mut entries = Vec::with_capacity(reserved(count, r));
-        for _ in 0..count {
-            entries.push(read_entry(r)?);
-        }
-        Ok(Self { vote, prev_log_id, entries, leader_commit })
+        Ok(Self { vote, prev_log_id, leader_commit, entries: r.list("entry count", read_entry)? })
     }
 }
 
 impl Message for AppendEntriesResponse<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Success => out.push(0),
-            Self::PartialSuccess(matching) => {
-                out.push(1);
-                put_log_id_option(out, matching.as_ref());
-            }
-            Self::Conflict => out.push(2),
-            Self::HigherVote(vote) => {
-                out.push(3);
-                put_vote(out, vote);
-            }
-        }
+            Self::Success => out.tag(0),
+            Self::PartialSuccess(matching) => out.tag(1).field(matching),
+            Self::Conflict => out.tag(2),
+            Self::HigherVote(vote) => out.tag(3).field(vote),
+        };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -213,19 +167,10 @@ impl Message for AppendEntriesResponse<TypeConfig> {
 impl Message for StreamAppendResult<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Ok(matching) => {
-                out.push(0);
-                put_log_id_option(out, matching.as_ref());
-            }
-            Err(StreamAppendError::Conflict(log_id)) => {
-                out.push(1);
-                put_log_id(out, log_id);
-            }
-            Err(StreamAppendError::HigherVote(vote)) => {
-                out.push(2);
-                put_vote(out, vote);
-            }
-        }
+            Ok(matching) => out.tag(0).field(matching),
+            Err(StreamAppendError::Conflict(log_id)) => out.tag(1).field(log_id),
+            Err(StreamAppendError::HigherVote(vote)) => out.tag(2).field(vote),
+        };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -240,9 +185,7 @@ impl Message for StreamAppendResult<TypeConfig> {
 
 impl Message for TransferLeaderRequest<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        put_vote(out, self.from_leader());
-        out.put_u64_le(*self.to_node_id());
-        put_log_id_option(out, self.last_log_id());
+        out.field(self.from_leader()).field(self.to_node_id()).field(&self.last_log_id().copied());
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -255,18 +198,14 @@ impl Message for TransferLeaderRequest<TypeConfig> {
 impl Message for TransferLeaderResponse<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
-            Ok(()) => out.push(0),
+            Ok(()) => out.tag(0),
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                out.push(1);
-                put_vote(out, expected);
-                put_vote(out, actual);
+                out.tag(1).field(expected).field(actual)
             }
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                out.push(2);
-                put_log_id_option(out, expected.as_ref());
-                put_log_id_option(out, actual.as_ref());
+                out.tag(2).field(expected).field(actual)
             }
-        }
+        };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -284,7 +223,7 @@ impl Message for TransferLeaderResponse<TypeConfig> {
 
 impl Message for SnapshotResponse<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
-        put_vote(out, &self.vote);
+        out.field(&self.vote);
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -299,6 +238,12 @@ pub struct SnapshotFile {
     pub name: String,
     /// Its size in bytes.
     pub size: u64,
+}
+
+impl Encode for SnapshotFile {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.name).field(&self.size);
+    }
 }
 
 /// One step of a snapshot's transfer.
@@ -333,26 +278,11 @@ impl Message for SnapshotFrame {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Begin { vote, meta, files } => {
-                out.push(1);
-                put_vote(out, vote);
-                put_log_id_option(out, meta.last_log_id.as_ref());
-                put_stored_membership(out, &meta.last_membership);
-                out.put_u32_le(u32::try_from(files.len()).expect("a snapshot has few files"));
-                for file in files {
-                    put_bytes(out, file.name.as_bytes());
-                    out.put_u64_le(file.size);
-                }
+                out.tag(1).field(vote).field(&meta.last_log_id).field(&meta.last_membership).list(files)
             }
-            Self::Chunk { checksum, data } => {
-                out.push(2);
-                out.put_u64_le(*checksum);
-                put_bytes(out, data);
-            }
-            Self::End { checksum } => {
-                out.push(3);
-                out.put_u64_le(*checksum);
-            }
-        }
+            Self::Chunk { checksum, data } => out.tag(2).field(checksum).field(data),
+            Self::End { checksum } => out.tag(3).field(checksum),
+        };
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -361,11 +291,9 @@ impl Message for SnapshotFrame {
                 let vote = read_vote(r)?;
                 let last_log_id = read_log_id_option(r)?;
                 let last_membership = read_stored_membership(r)?;
-                let count = r.u32("file count")? as usize;
-                let mut files = Vec::with_capacity(reserved(count, r));
-                for _ in 0..count {
-                    files.push(SnapshotFile { name: r.string("file name")?, size: r.u64("file size")? });
-                }
+                let files = r.list("file count", |r| {
+                    Ok(SnapshotFile { name: r.string("file name")?, size: r.u64("file size")? })
+                })?;
                 Ok(Self::Begin { vote, meta: SnapshotMeta { last_log_id, last_membership }, files })
             }
             2 => Ok(Self::Chunk { checksum: r.u64("checksum")?, data: r.bytes("chunk")? }),

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use super::log_codec::{put_log_id, put_stored_membership, read_log_id, read_stored_membership};
-use crate::codec::{DecodeError, Reader};
+use super::log_codec::{read_log_id, read_stored_membership};
+use crate::codec::{DecodeError, read_versioned, versioned};
 use crate::error::StorageError;
 use crate::mvcc::{Moment, Store, WriteSession};
 use crate::{LogId, SnapshotMeta, StoredMembership};
@@ -41,14 +41,10 @@ impl Applied {
     /// Adds it to the changes of `session`; the membership only if it is among them.
     pub(super) fn put(&self, session: &mut WriteSession<'_>, has_membership: bool) {
         if let Some(log_id) = &self.log_id {
-            let mut out = vec![META_VERSION];
-            put_log_id(&mut out, log_id);
-            session.set_meta(APPLIED, out);
+            session.set_meta(APPLIED, versioned(META_VERSION, log_id));
         }
         if has_membership {
-            let mut out = vec![META_VERSION];
-            put_stored_membership(&mut out, &self.membership);
-            session.set_meta(MEMBERSHIP, out);
+            session.set_meta(MEMBERSHIP, versioned(META_VERSION, &self.membership));
         }
     }
 
@@ -73,17 +69,9 @@ pub(super) fn log_id_at(moment: &Moment<'_>) -> Result<Option<LogId>, StorageErr
 }
 
 fn decode_log_id(bytes: Bytes) -> Result<LogId, DecodeError> {
-    let mut r = Reader::new(bytes);
-    r.version("applied log id", META_VERSION)?;
-    let log_id = read_log_id(&mut r)?;
-    r.finish()?;
-    Ok(log_id)
+    read_versioned(bytes, "applied log id", META_VERSION, read_log_id)
 }
 
 fn decode_membership(bytes: Bytes) -> Result<StoredMembership, DecodeError> {
-    let mut r = Reader::new(bytes);
-    r.version("membership", META_VERSION)?;
-    let membership = read_stored_membership(&mut r)?;
-    r.finish()?;
-    Ok(membership)
+    read_versioned(bytes, "membership", META_VERSION, read_stored_membership)
 }

@@ -1,34 +1,23 @@
 //! The bytes of Raft's own vocabulary: log ids, votes, memberships, entries.
 //!
-//! The functions in pairs (`put_…`, `read_…`) delimit themselves and carry no version: whoever
-//! embeds them (the peers' messages, the state machine) puts one in front. The values that this log
-//! store keeps have a version byte of their own. A proposal's bytes are passed on as they are;
-//! nothing here looks into them.
+//! Their forms delimit themselves and carry no version: the peers' messages and the state machine, which
+//! embed them, put one in front. The values that this log store keeps have a version byte of their own. A
+//! proposal's bytes are passed on as they are; nothing here looks into them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::{BufMut, Bytes};
-use openraft::alias::{CommittedLeaderIdOf, EntryOf, EntryPayloadOf, LogIdOf, StoredMembershipOf, VoteOf};
+use bytes::Bytes;
 use openraft::vote::RaftLeaderId as _;
 
-use crate::codec::{DecodeError, Reader, put_bytes, put_option};
+use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned, versioned};
 use crate::command::Proposal;
-use crate::{Member, NodeId, TypeConfig};
+pub use crate::{Entry, LogId, Membership, StoredMembership, Vote};
+use crate::{Member, NodeId};
 
 /// The term and node id of a leader.
-pub type LeaderId = CommittedLeaderIdOf<TypeConfig>;
-/// A log entry's identity: its leader and its index.
-pub type LogId = LogIdOf<TypeConfig>;
-/// A node's vote.
-pub type Vote = VoteOf<TypeConfig>;
-/// A log entry.
-pub type Entry = EntryOf<TypeConfig>;
+pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// The payload of a log entry.
-pub type Payload = EntryPayloadOf<TypeConfig>;
-/// Voters (one set, or two while they change) and all nodes' addresses.
-pub type Membership = openraft::Membership<NodeId, Member>;
-/// A membership and the log id of the entry that set it.
-pub type StoredMembership = StoredMembershipOf<TypeConfig>;
+pub type Payload = openraft::EntryPayload<Proposal, NodeId, Member>;
 
 const ENTRY_VERSION: u8 = 1;
 const META_VERSION: u8 = 1;
@@ -37,107 +26,85 @@ const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-fn put_count(out: &mut Vec<u8>, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("a cluster has far fewer than 2^32 nodes"));
+impl Encode for LeaderId {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.term).field(&self.node_id);
+    }
 }
 
-/// Appends a leader's term and node id.
-pub fn put_leader_id(out: &mut Vec<u8>, leader: &LeaderId) {
-    out.put_u64_le(leader.term);
-    out.put_u64_le(leader.node_id);
-}
-
-/// Reads what [`put_leader_id`] wrote.
+/// Reads a leader's term and node id.
 pub fn read_leader_id(r: &mut Reader) -> Result<LeaderId, DecodeError> {
     Ok(LeaderId::new(r.u64("term")?, r.u64("leader's node id")?))
 }
 
-/// Appends a log id.
-pub fn put_log_id(out: &mut Vec<u8>, id: &LogId) {
-    put_leader_id(out, id.committed_leader_id());
-    out.put_u64_le(id.index());
+impl Encode for LogId {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(self.committed_leader_id()).field(&self.index);
+    }
 }
 
-/// Reads what [`put_log_id`] wrote.
+/// Reads a log id.
 pub fn read_log_id(r: &mut Reader) -> Result<LogId, DecodeError> {
     Ok(LogId::new(read_leader_id(r)?, r.u64("log index")?))
 }
 
-/// Appends a vote.
-pub fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
-    put_leader_id(out, &vote.leader_id);
-    out.push(u8::from(vote.committed));
+impl Encode for openraft::Vote<LeaderId> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.leader_id).field(&self.committed);
+    }
 }
 
-/// Reads what [`put_vote`] wrote.
+/// Reads a vote.
 pub fn read_vote(r: &mut Reader) -> Result<Vote, DecodeError> {
     Ok(Vote { leader_id: read_leader_id(r)?, committed: r.bool("committed vote")? })
 }
 
-/// Appends a membership: the voter sets, then every node with its address.
-pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
-    let configs = membership.get_joint_config();
-    put_count(out, configs.len());
-    for voters in configs {
-        put_count(out, voters.len());
-        for voter in voters {
-            out.put_u64_le(*voter);
+impl Encode for Membership {
+    /// The voter sets, then every node with its address.
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.length(self.get_joint_config().len());
+        for voters in self.get_joint_config() {
+            out.list(voters);
         }
-    }
-    put_count(out, membership.nodes().count());
-    for (id, node) in membership.nodes() {
-        out.put_u64_le(*id);
-        put_bytes(out, node.addr.as_bytes());
+        out.length(self.nodes().count());
+        for (id, node) in self.nodes() {
+            out.field(id).field(&node.addr);
+        }
     }
 }
 
-/// Reads what [`put_membership`] wrote.
+/// Reads a membership.
 ///
 /// # Errors
 /// Besides undecodable input: `Invalid` for an empty voter set or a voter that
 /// has no address.
 pub fn read_membership(r: &mut Reader) -> Result<Membership, DecodeError> {
-    // The counts are not trusted with an allocation: a false one meets the end
-    // of the input.
-    let mut configs = Vec::new();
-    for _ in 0..r.u32("voter sets")? {
-        let mut voters = BTreeSet::new();
-        for _ in 0..r.u32("voters")? {
-            voters.insert(r.u64("voter")?);
-        }
-        configs.push(voters);
-    }
-    let mut nodes = BTreeMap::new();
-    for _ in 0..r.u32("nodes")? {
-        nodes.insert(r.u64("node id")?, Member { addr: r.string("node address")? });
-    }
-    Membership::new(configs, nodes)
+    let configs =
+        r.list("voter sets", |r| Ok(r.list("voters", |r| r.u64("voter"))?.into_iter().collect()))?;
+    let nodes = r.list("nodes", |r| Ok((r.u64("node id")?, Member { addr: r.string("node address")? })))?;
+    Membership::new(configs, BTreeMap::from_iter(nodes))
         .map_err(|error| DecodeError::Invalid { field: "membership", reason: error.to_string() })
 }
 
-/// Appends a membership with the log id that set it.
-pub fn put_stored_membership(out: &mut Vec<u8>, stored: &StoredMembership) {
-    put_option(out, stored.log_id().as_ref(), put_log_id);
-    put_membership(out, stored.membership());
+impl Encode for StoredMembership {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(self.log_id()).field(self.membership());
+    }
 }
 
-/// Reads what [`put_stored_membership`] wrote.
+/// Reads a membership with the log id that set it.
 pub fn read_stored_membership(r: &mut Reader) -> Result<StoredMembership, DecodeError> {
     let log_id = r.option("membership's log id", read_log_id)?;
     Ok(StoredMembership::new(log_id, read_membership(r)?))
 }
 
-fn put_payload(out: &mut Vec<u8>, payload: &Payload) {
-    match payload {
-        Payload::Blank => out.push(BLANK),
-        Payload::Normal(proposal) => {
-            out.push(NORMAL);
-            put_bytes(out, proposal.as_bytes());
-        }
-        Payload::Membership(membership) => {
-            out.push(MEMBERSHIP);
-            put_membership(out, membership);
-        }
+impl Encode for Payload {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Blank => out.tag(BLANK),
+            Self::Normal(proposal) => out.tag(NORMAL).field(proposal),
+            Self::Membership(membership) => out.tag(MEMBERSHIP).field(membership),
+        };
     }
 }
 
@@ -150,13 +117,13 @@ fn read_payload(r: &mut Reader) -> Result<Payload, DecodeError> {
     }
 }
 
-/// Appends an entry with its log id.
-pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
-    put_log_id(out, &entry.log_id);
-    put_payload(out, &entry.payload);
+impl Encode for openraft::Entry<LeaderId, Payload> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.log_id).field(&self.payload);
+    }
 }
 
-/// Reads what [`put_entry`] wrote; a proposal shares the input's memory.
+/// Reads an entry with its log id; a proposal shares the input's memory.
 pub fn read_entry(r: &mut Reader) -> Result<Entry, DecodeError> {
     Ok(Entry { log_id: read_log_id(r)?, payload: read_payload(r)? })
 }
@@ -176,55 +143,35 @@ pub fn entry_size(entry: &Entry) -> usize {
 
 /// The stored value of an entry. The index is not in it: it is the key.
 pub(super) fn put_stored_entry(out: &mut Vec<u8>, entry: &Entry) {
-    out.push(ENTRY_VERSION);
-    put_leader_id(out, entry.log_id.committed_leader_id());
-    put_payload(out, &entry.payload);
+    out.tag(ENTRY_VERSION).field(entry.log_id.committed_leader_id()).field(&entry.payload);
 }
 
 /// Reads the stored value of the entry at `index`.
 pub(super) fn read_stored_entry(index: u64, value: Bytes) -> Result<Entry, DecodeError> {
-    let mut r = Reader::new(value);
-    r.version("log entry", ENTRY_VERSION)?;
-    let entry = Entry { log_id: LogId::new(read_leader_id(&mut r)?, index), payload: read_payload(&mut r)? };
-    r.finish()?;
-    Ok(entry)
+    read_versioned(value, "log entry", ENTRY_VERSION, |r| {
+        Ok(Entry { log_id: LogId::new(read_leader_id(r)?, index), payload: read_payload(r)? })
+    })
 }
 
-/// The stored value of the vote.
-pub(super) fn stored_vote(vote: &Vote) -> Vec<u8> {
-    let mut out = vec![META_VERSION];
-    put_vote(&mut out, vote);
-    out
+/// The stored value of the vote, or of a log id: the committed or the purged one.
+pub(super) fn stored_fact(fact: &impl Encode) -> Vec<u8> {
+    versioned(META_VERSION, fact)
 }
 
-/// Reads what [`stored_vote`] gave.
+/// Reads the stored value of the vote.
 pub(super) fn read_stored_vote(value: Bytes) -> Result<Vote, DecodeError> {
-    let mut r = Reader::new(value);
-    r.version("vote", META_VERSION)?;
-    let vote = read_vote(&mut r)?;
-    r.finish()?;
-    Ok(vote)
+    read_versioned(value, "vote", META_VERSION, read_vote)
 }
 
-/// The stored value of a log id: the committed or the purged one.
-pub(super) fn stored_log_id(id: &LogId) -> Vec<u8> {
-    let mut out = vec![META_VERSION];
-    put_log_id(&mut out, id);
-    out
-}
-
-/// Reads what [`stored_log_id`] gave.
+/// Reads the stored value of a log id.
 pub(super) fn read_stored_log_id(value: Bytes) -> Result<LogId, DecodeError> {
-    let mut r = Reader::new(value);
-    r.version("log id", META_VERSION)?;
-    let id = read_log_id(&mut r)?;
-    r.finish()?;
-    Ok(id)
+    read_versioned(value, "log id", META_VERSION, read_log_id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::BufMut as _;
     use proptest::collection::{btree_map, btree_set, vec};
     use proptest::prelude::*;
 
@@ -257,13 +204,12 @@ mod tests {
     }
 
     /// Writes `value`, reads it back, and asserts that exactly its bytes were read.
-    fn assert_round_trip<T: PartialEq + std::fmt::Debug>(
+    fn assert_round_trip<T: Encode + PartialEq + std::fmt::Debug>(
         value: &T,
-        put: impl FnOnce(&mut Vec<u8>, &T),
         read: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
     ) {
         let mut out = Vec::new();
-        put(&mut out, value);
+        value.encode_to(&mut out);
         out.push(0xee);
         let mut r = Reader::new(out.into());
         assert_eq!(read(&mut r).as_ref(), Ok(value));
@@ -280,14 +226,14 @@ mod tests {
             entry in entries(),
         ) {
             let vote = Vote { leader_id: *id.committed_leader_id(), committed };
-            assert_round_trip(&id, put_log_id, read_log_id);
-            assert_round_trip(&vote, put_vote, read_vote);
-            assert_round_trip(&membership, put_membership, read_membership);
+            assert_round_trip(&id, read_log_id);
+            assert_round_trip(&vote, read_vote);
+            assert_round_trip(&membership, read_membership);
             let stored = StoredMembership::new(set_by, membership);
-            assert_round_trip(&stored, put_stored_membership, read_stored_membership);
-            assert_round_trip(&entry, put_entry, read_entry);
-            prop_assert_eq!(read_stored_vote(stored_vote(&vote).into()), Ok(vote));
-            prop_assert_eq!(read_stored_log_id(stored_log_id(&id).into()), Ok(id));
+            assert_round_trip(&stored, read_stored_membership);
+            assert_round_trip(&entry, read_entry);
+            prop_assert_eq!(read_stored_vote(stored_fact(&vote).into()), Ok(vote));
+            prop_assert_eq!(read_stored_log_id(stored_fact(&id).into()), Ok(id));
         }
 
         #[test]

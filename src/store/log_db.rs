@@ -20,7 +20,7 @@ use rocksdb::{
 use super::log_audit::{Flushed, Visit, audit, visit_puts};
 use super::log_codec::{
     Entry, LogId, Vote, entry_size, put_stored_entry, read_stored_entry, read_stored_log_id,
-    read_stored_vote, stored_log_id, stored_vote,
+    read_stored_vote, stored_fact,
 };
 #[cfg(not(feature = "simulation"))]
 use super::log_synced::{SyncedNote, noted};
@@ -469,15 +469,15 @@ impl LogBatch {
     }
 
     pub(super) fn vote(&mut self, db: &LogDb, vote: &Vote) {
-        self.writes.put_cf(db.family(META), VOTE, stored_vote(vote));
+        self.writes.put_cf(db.family(META), VOTE, stored_fact(vote));
     }
 
     pub(super) fn committed(&mut self, db: &LogDb, id: &LogId) {
-        self.writes.put_cf(db.family(META), COMMITTED, stored_log_id(id));
+        self.writes.put_cf(db.family(META), COMMITTED, stored_fact(id));
     }
 
     pub(super) fn purged(&mut self, db: &LogDb, id: &LogId) {
-        self.writes.put_cf(db.family(META), PURGED, stored_log_id(id));
+        self.writes.put_cf(db.family(META), PURGED, stored_fact(id));
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -26,7 +26,7 @@ use super::data_dir::{DataDir, DataDirError, sync_dir};
 use super::generation;
 use super::log_codec::LeaderId;
 use super::snapshot::sync_files;
-use crate::codec::{Reader, put_bytes};
+use crate::codec::{read_versioned, versioned};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, Store};
@@ -103,10 +103,8 @@ fn clear(folder: &Path) -> Result<(), StorageError> {
 /// # Errors
 /// When the storage fails.
 pub fn note_former(store: &Store, former: &str) -> Result<(), StorageError> {
-    let mut cell = vec![FORMER_VERSION];
-    put_bytes(&mut cell, former.as_bytes());
     let mut session = store.begin();
-    session.set_meta(FORMER, cell);
+    session.set_meta(FORMER, versioned(FORMER_VERSION, &former.to_owned()));
     session.commit().map(drop)
 }
 
@@ -116,13 +114,8 @@ pub fn note_former(store: &Store, former: &str) -> Result<(), StorageError> {
 /// When the storage fails, or the note can't be read.
 pub fn former_of(store: &Store) -> Result<Option<String>, StorageError> {
     let Some(cell) = store.meta(FORMER)? else { return Ok(None) };
-    let read = || {
-        let mut reader = Reader::new(cell);
-        reader.version("name of the former archive", FORMER_VERSION)?;
-        let name = reader.string("name")?;
-        reader.finish().map(|()| name)
-    };
-    let name = read().map_err(|source| StorageError::Corrupt { what: "the former archive", source })?;
+    let name = read_versioned(cell, "name of the former archive", FORMER_VERSION, |r| r.string("name"));
+    let name = name.map_err(|source| StorageError::Corrupt { what: "the former archive", source })?;
     Ok(Some(name).filter(|name| !name.is_empty()))
 }
 

@@ -186,5 +186,7 @@ pub(crate) mod tasks {
     pub(crate) use openraft::TokioRuntime as Runtime;
 }
 
-pub use server::raft_types::{Entry, LogId, Member, NodeId, SnapshotMeta, TypeConfig, Vote};
+pub use server::raft_types::{
+    Entry, LogId, Member, Membership, NodeId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+};
 pub use server::{access, codec, command, error, keyspace};

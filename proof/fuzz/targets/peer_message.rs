@@ -3,15 +3,13 @@
 #![no_main]
 
 use bytes::Bytes;
-use kvorum_fuzz::codec::Reader;
+use kvorum_fuzz::codec::{Encode, Reader};
 use kvorum_fuzz::openraft_network::forward::{
     ForwardRequest, ForwardResponse, ManageRequest, ManageResponse,
 };
 use kvorum_fuzz::openraft_network::wire::{Encoding, Message, SnapshotFrame};
 use kvorum_fuzz::openraft_network::{check_append, check_snapshot, check_transfer, check_vote};
-use kvorum_fuzz::store::log_codec::{
-    put_entry, put_membership, put_stored_membership, read_entry, read_membership, read_stored_membership,
-};
+use kvorum_fuzz::store::log_codec::{read_entry, read_membership, read_stored_membership};
 use kvorum_fuzz::{LogId, TypeConfig};
 use libfuzzer_sys::fuzz_target;
 use openraft::raft::{
@@ -62,9 +60,9 @@ fuzz_target!(|data: &[u8]| {
                 let _ = error.into_error().to_string();
             }
         }
-        12 => stored(input, read_entry, put_entry),
-        13 => stored(input, read_membership, put_membership),
-        14 => stored(input, read_stored_membership, put_stored_membership),
+        12 => stored(input, read_entry),
+        13 => stored(input, read_membership),
+        14 => stored(input, read_stored_membership),
         _ => {}
     }
 });
@@ -81,17 +79,14 @@ fn message<M: Message>(encoding: Encoding, input: Bytes) -> Option<M> {
 }
 
 /// Reads what is stored or embedded, and asserts that it is kept.
-fn stored<T, E>(input: Bytes, read: impl Fn(&mut Reader) -> Result<T, E>, put: impl Fn(&mut Vec<u8>, &T))
-where
-    E: std::fmt::Debug,
-{
+fn stored<T: Encode, E: std::fmt::Debug>(input: Bytes, read: impl Fn(&mut Reader) -> Result<T, E>) {
     let Ok(value) = read(&mut Reader::new(input)) else { return };
     let mut out = Vec::new();
-    put(&mut out, &value);
+    value.encode_to(&mut out);
     let mut reader = Reader::new(out.clone().into());
     let again = read(&mut reader).expect("what was encoded decodes");
     reader.finish().expect("all of it was read");
     let mut twice = Vec::new();
-    put(&mut twice, &again);
+    again.encode_to(&mut twice);
     assert_eq!(twice, out);
 }

@@ -10,9 +10,9 @@ use openraft::storage::RaftLogStorage as _;
 use super::Parts;
 use super::trouble::Trouble;
 use crate::Entry;
+use crate::codec::Writer as _;
 use crate::error::StorageError;
 use crate::store::Milestone;
-use crate::store::log_codec::put_entry;
 use crate::tasks;
 
 /// The bytes that a part of the log has at most, unless a single batch of entries has more.
@@ -39,7 +39,7 @@ pub(super) async fn gather(parts: &Parts, begin: u64, stops: &[Milestone]) -> Re
             return Err(Trouble::Gap("it was purged before it could be archived"));
         }
         for entry in &piece {
-            put_entry(&mut entries, entry);
+            entries.field(entry);
             if entries.len() > USUAL_BYTES && reached.is_some() {
                 break 'log;
             }

@@ -5,9 +5,9 @@ use kvorum_backup::Header;
 use twox_hash::XxHash3_64;
 
 use super::*;
+use crate::codec::Writer as _;
 use crate::mvcc::{KeyValue, Lease, RangeQuery, Record};
 use crate::store::apply::{stored_rules, with_rules};
-use crate::store::log_codec::put_entry;
 use crate::store::replay::{Object, ReplayError, Replayed, Until, replay, replay_around};
 
 const CLUSTER: &str = "00000000000000ab";
@@ -95,7 +95,9 @@ impl Archived {
         let End { position: begin, sum: previous } = self.archive.end().await.unwrap().unwrap();
         let end = self.position();
         let mut entries = Vec::new();
-        (begin.index..end.index).for_each(|index| put_entry(&mut entries, &entry(index)));
+        for index in begin.index..end.index {
+            entries.field(&entry(index));
+        }
         // The first segment behind a copy tells of the times in the history of that.
         let after = if previous.is_empty() { 0 } else { begin.time_ms };
         let is_within = |mark: &&Mark| (after + 1..=end.time_ms).contains(&mark.time_ms);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use kvorum_archive::{Archive, End, Mark, Position, Segment, SegmentHeader, Target};
 
 use super::*;
-use crate::store::log_codec::put_entry;
+use crate::codec::Writer as _;
 use crate::store::refounding::former_of;
 
 const ONE: &str = "00000000000000ab";
@@ -62,7 +62,7 @@ async fn ship(archive: &Archive, store: &Store, count: u64) {
         let revision = store.revision() + 1;
         let (key, value) = (if revision % 2 == 0 { "a" } else { "b" }, revision.to_string());
         let payload = Payload::Normal(Command::put(key, value.clone()).encode());
-        put_entry(&mut entries, &Entry { log_id: LogId::new(LeaderId::new(1, 1), end.index), payload });
+        entries.field(&Entry { log_id: LogId::new(LeaderId::new(1, 1), end.index), payload });
         let mut session = store.begin();
         session.put(key.into(), value.into(), 0).unwrap();
         session.commit().unwrap();
