@@ -41,6 +41,31 @@ pub struct KeyValue {
     pub record: Record,
 }
 
+impl Encode for KeyValue {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        let Record { value, create_revision, mod_revision, version, lease } = &self.record;
+        out.field(&self.key)
+            .field(create_revision)
+            .field(mod_revision)
+            .field(version)
+            .field(lease)
+            .field(value);
+    }
+}
+
+impl KeyValue {
+    /// Reads what [`Encode::encode_to`] wrote.
+    ///
+    /// # Errors
+    /// When the bytes end too early.
+    pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
+        let key = r.bytes("key")?;
+        let (create_revision, mod_revision) = (r.i64("create revision")?, r.i64("mod revision")?);
+        let (version, lease, value) = (r.i64("version")?, r.i64("lease")?, r.bytes("value")?);
+        Ok(Self { key, record: Record { value, create_revision, mod_revision, version, lease } })
+    }
+}
+
 /// Keys that lie side by side.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -102,12 +127,7 @@ impl KeyRange {
     /// The key before which the range ends; `None` is the end of the keyspace.
     pub fn end(&self) -> Option<Bytes> {
         match self {
-            Self::One(key) => {
-                let mut end = Vec::with_capacity(key.len() + 1);
-                end.extend_from_slice(key);
-                end.push(0);
-                Some(end.into())
-            }
+            Self::One(key) => Some(successor(key)),
             Self::From(_) => None,
             Self::Between { end, .. } => Some(end.clone()),
         }
@@ -116,10 +136,7 @@ impl KeyRange {
     /// What of the range lies behind `key`, which is in it.
     #[must_use]
     pub fn after(&self, key: &[u8]) -> Self {
-        let mut start = Vec::with_capacity(key.len() + 1);
-        start.extend_from_slice(key);
-        start.push(0);
-        let start = Bytes::from(start);
+        let start = successor(key);
         match self {
             Self::One(_) => Self::Between { start: start.clone(), end: start },
             Self::From(_) => Self::From(start),
@@ -148,6 +165,11 @@ impl KeyRange {
             tag => Err(DecodeError::UnknownTag { field: "key range", tag }),
         }
     }
+}
+
+/// The least key behind `key`.
+fn successor(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
 }
 
 impl Encode for KeyRange {

@@ -11,7 +11,7 @@ use super::txn::MAX_TXN_DEPTH;
 use crate::access::AccessRefusal;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::edge::inflight::{AnswerBytes, InflightBytes};
-use crate::keyspace::{KeyValue, RangeResult, Record};
+use crate::keyspace::{KeyValue, RangeResult};
 
 const OUTCOME_VERSION: u8 = 1;
 
@@ -393,17 +393,17 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
     let responses = r.list("answers", |r| match r.u8("answer")? {
         1 => Ok(OpOutcome::Put {
             revision: r.i64("revision")?,
-            previous: r.option("previous", read_key_value)?,
+            previous: r.option("previous", KeyValue::decode_from)?,
         }),
         2 => Ok(OpOutcome::Deleted {
             revision: r.i64("revision")?,
             count: r.u64("count")?,
-            previous: r.list("previous", read_key_value)?,
+            previous: r.list("previous", KeyValue::decode_from)?,
         }),
         3 => Ok(OpOutcome::Range {
             revision: r.i64("revision")?,
             found: RangeResult {
-                items: r.list("items", read_key_value)?,
+                items: r.list("items", KeyValue::decode_from)?,
                 more: r.bool("more")?,
                 count: r.u64("count")?,
                 truncated: r.bool("truncated")?,
@@ -414,28 +414,6 @@ fn read_txn(r: &mut Reader, depth: usize) -> Result<TxnOutcome, DecodeError> {
         tag => Err(DecodeError::UnknownTag { field: "answer", tag }),
     })?;
     Ok(TxnOutcome { succeeded, responses, counted: AnswerBytes::default() })
-}
-
-impl Encode for KeyValue {
-    fn encode_to(&self, out: &mut Vec<u8>) {
-        let Record { value, create_revision, mod_revision, version, lease } = &self.record;
-        out.field(&self.key)
-            .field(create_revision)
-            .field(mod_revision)
-            .field(version)
-            .field(lease)
-            .field(value);
-    }
-}
-
-fn read_key_value(r: &mut Reader) -> Result<KeyValue, DecodeError> {
-    let key = r.bytes("key")?;
-    let create_revision = r.i64("create revision")?;
-    let mod_revision = r.i64("mod revision")?;
-    let version = r.i64("version")?;
-    let lease = r.i64("lease")?;
-    let value = r.bytes("value")?;
-    Ok(KeyValue { key, record: Record { value, create_revision, mod_revision, version, lease } })
 }
 
 impl fmt::Display for Outcome {

@@ -3,15 +3,14 @@
 //! Items are collected up to a bound, sorted, and written behind what was written before: a run.
 //! The end merges all runs, of each of which a small piece is in memory.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::collections::binary_heap::PeekMut;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 
+use crate::codec::{Encode as _, Reader};
 use crate::keyspace::{KeyValue, Record};
 
 /// Bytes of each run that are in memory while runs are merged.
@@ -80,18 +79,13 @@ impl Sorter {
         }
         self.write_run()?;
         self.collected = Vec::new();
-        let mut heads = BinaryHeap::new();
-        for (at, end) in &self.runs {
-            let part = Part { file: &self.file, at: *at, end: *end };
-            heads.extend(Head::next(BufReader::with_capacity(PIECE_BYTES, part))?.map(Reverse));
+        let mut heads = Heads::new();
+        for &(at, end) in &self.runs {
+            read_head(&mut heads, BufReader::with_capacity(PIECE_BYTES, Part { file: &self.file, at, end }))?;
         }
-        while let Some(mut first) = heads.peek_mut() {
-            let Some(item) = first.0.item.take() else {
-                PeekMut::pop(first);
-                continue;
-            };
-            visit(item)?;
-            first.0.item = read_item(&mut first.0.rest)?;
+        while let Some(((_, key, _), (record, rest))) = heads.pop_first() {
+            visit(KeyValue { key, record })?;
+            read_head(&mut heads, rest)?;
         }
         Ok(())
     }
@@ -101,42 +95,9 @@ fn by_revision(one: &KeyValue, other: &KeyValue) -> std::cmp::Ordering {
     (one.record.mod_revision, &one.key).cmp(&(other.record.mod_revision, &other.key))
 }
 
-/// The first item of a run that was not visited yet, and where the next one is. Without
-/// an item it has ended.
-struct Head<'a> {
-    item: Option<KeyValue>,
-    rest: BufReader<Part<'a>>,
-}
-
-impl<'a> Head<'a> {
-    fn next(mut rest: BufReader<Part<'a>>) -> io::Result<Option<Self>> {
-        Ok(read_item(&mut rest)?.map(|item| Self { item: Some(item), rest }))
-    }
-
-    fn order(&self) -> Option<(i64, &Bytes)> {
-        self.item.as_ref().map(|item| (item.record.mod_revision, &item.key))
-    }
-}
-
-impl Ord for Head<'_> {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.order().cmp(&other.order())
-    }
-}
-
-impl PartialOrd for Head<'_> {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Head<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        self.order() == other.order()
-    }
-}
-
-impl Eq for Head<'_> {}
+/// The first item of each run that was not visited yet, with the rest of its run: by revision, by key, and
+/// by where the run ends.
+type Heads<'a> = BTreeMap<(i64, Bytes, u64), (Record, BufReader<Part<'a>>)>;
 
 /// A part of a file, read from its beginning whatever others read.
 struct Part<'a> {
@@ -155,45 +116,28 @@ impl Read for Part<'_> {
     }
 }
 
-/// Four numbers and two lengths.
-const HEAD_BYTES: usize = 4 * 8 + 2 * 4;
-
+/// Writes an item behind its length.
 fn write_item(out: &mut impl Write, item: &KeyValue) -> io::Result<()> {
-    let KeyValue { key, record } = item;
-    for number in [record.mod_revision, record.create_revision, record.version, record.lease] {
-        out.write_all(&number.to_le_bytes())?;
-    }
-    for part in [key, &record.value] {
-        let length = u32::try_from(part.len()).map_err(io::Error::other)?;
-        out.write_all(&length.to_le_bytes())?;
-    }
-    out.write_all(key)?;
-    out.write_all(&record.value)
+    let mut form = Vec::new();
+    item.encode_to(&mut form);
+    out.write_all(&form.len().to_le_bytes())?;
+    out.write_all(&form)
 }
 
-/// The next item; `None` at the end.
-fn read_item(from: &mut BufReader<Part<'_>>) -> io::Result<Option<KeyValue>> {
-    if from.buffer().is_empty() && from.get_ref().at == from.get_ref().end {
-        return Ok(None);
+/// Puts the next item of a run among the `heads`, unless the run has ended.
+fn read_head<'a>(heads: &mut Heads<'a>, mut run: BufReader<Part<'a>>) -> io::Result<()> {
+    let end = run.get_ref().end;
+    if run.buffer().is_empty() && run.get_ref().at == end {
+        return Ok(());
     }
-    let mut head = [0; HEAD_BYTES];
-    from.read_exact(&mut head)?;
-    let mut head = head.as_slice();
-    let mod_revision = i64::from_le_bytes(take(&mut head)?);
-    let create_revision = i64::from_le_bytes(take(&mut head)?);
-    let version = i64::from_le_bytes(take(&mut head)?);
-    let lease = i64::from_le_bytes(take(&mut head)?);
-    let key = vec![0; u32::from_le_bytes(take(&mut head)?) as usize];
-    let value = vec![0; u32::from_le_bytes(take(&mut head)?) as usize];
-    let mut fill = |mut bytes: Vec<u8>| from.read_exact(&mut bytes).map(|()| Bytes::from(bytes));
-    let (key, value) = (fill(key)?, fill(value)?);
-    Ok(Some(KeyValue { key, record: Record { value, create_revision, mod_revision, version, lease } }))
-}
-
-fn take<const N: usize>(from: &mut &[u8]) -> io::Result<[u8; N]> {
-    let (taken, rest) = from.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
-    *from = rest;
-    Ok(*taken)
+    let mut length = [0; size_of::<usize>()];
+    run.read_exact(&mut length)?;
+    let mut form = vec![0; usize::from_le_bytes(length)];
+    run.read_exact(&mut form)?;
+    let KeyValue { key, record } =
+        KeyValue::decode_from(&mut Reader::new(form.into())).map_err(io::Error::other)?;
+    heads.insert((record.mod_revision, key, end), (record, run));
+    Ok(())
 }
 
 #[cfg(test)]
