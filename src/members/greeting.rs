@@ -194,7 +194,7 @@ impl Members {
             initialized,
             feature_level: self.node.config.feature_level,
             run: self.node.suffrage.run().to_owned(),
-            seeks_vote: self.promotion.seeks(),
+            seeks_vote: self.promotion.is_set(),
             holding: self.holding(),
             abstains: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.

@@ -25,7 +25,6 @@ mod invitation;
 mod joint_consensus;
 mod leader_transfer;
 mod learners;
-mod pending_promotion;
 mod promotion;
 mod reconnect;
 
@@ -35,10 +34,9 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use self::client_addrs::ClientAddrs;
-use self::pending_promotion::PendingPromotion;
 use crate::consensus::Consensus;
 use crate::local::LocalNode;
-use crate::store::data_dir::ClusterId;
+use crate::store::data_dir::{ClusterId, Marker};
 
 /// This node's part in the membership.
 pub struct Members {
@@ -51,7 +49,8 @@ pub struct Members {
     /// Held while the members are asked for their releases, and while there may be another one.
     joining: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
-    promotion: PendingPromotion,
+    /// Set as long as this node is to ask for a vote once it has everything.
+    promotion: Marker,
     /// When it was last logged that another node has another secret.
     warned_of_secret: Mutex<Option<Instant>>,
 }
@@ -67,7 +66,7 @@ impl Members {
             changing: tokio::sync::Mutex::new(()),
             joining: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
-            promotion: PendingPromotion::of(&node.data),
+            promotion: Marker::of(&node.data, "seeks-vote"),
             warned_of_secret: Mutex::default(),
         });
         let weak = || Arc::downgrade(&members);

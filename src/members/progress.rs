@@ -34,8 +34,10 @@ impl Members {
 
     /// Notes whether this node is to ask for a vote once it has everything.
     pub(crate) fn seek_vote(&self, seeks: bool) -> Result<(), Error> {
-        let noted = self.promotion.set(seeks);
-        noted.map_err(|error| self.node.internal(error))
+        if seeks == self.promotion.is_set() {
+            return Ok(());
+        }
+        self.promotion.set(seeks).map_err(|error| self.node.internal(error))
     }
 }
 

@@ -1,8 +1,13 @@
 //! Has a learner ask for its vote by itself, once it has everything.
 //!
-//! An operator who adds a node says whether it is to vote, and the node notes that (`pending_promotion.rs`).
+//! An operator who adds a node says whether it is to vote, and the node notes that in its folder.
 //! From then on nobody has to wait for it: it asks the leader of the time, who checks what is checked of
 //! every promotion (`changes.rs`).
+//!
+//! The learner itself keeps the note, and no log entry does. It is needed for as long as the node runs and
+//! catches up, so nobody can miss it who could use it. A leader that is lost takes nothing along, nor does
+//! an operator who waited for the learner. As a part of the membership it would be one more thing that all
+//! releases have to write and read alike.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;

@@ -25,12 +25,13 @@
 //! module refuses what it does not recognise and never deletes what it did not make.
 //!
 //! `identity.rs` has the file `IDENTITY`, `belonging.rs` the node's place in a cluster, `lock.rs` the file
-//! `LOCK`, and `creation.rs` makes folders and files that survive a crash.
+//! `LOCK`, `marker.rs` the empty files, and `creation.rs` makes folders and files that survive a crash.
 
 mod belonging;
 mod creation;
 mod identity;
 mod lock;
+mod marker;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -40,11 +41,12 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 pub use self::belonging::claim_restored;
-pub use self::creation::{create_dir, missing_folders, reserve, sync_dir, write_atomically};
+pub use self::creation::{create_dir, missing_folders, remove_dir, reserve, sync_dir, write_atomically};
 use self::creation::{create_folders, create_root, refuse_foreign};
 pub use self::identity::{Belonging, ClusterId, LogPosition, refound_at_start};
 use self::identity::{Identity, former_cluster, read_identity, write_identity};
 use self::lock::lock;
+pub use self::marker::Marker;
 use crate::NodeId;
 use crate::error::StorageError;
 
@@ -302,13 +304,7 @@ pub fn test_restore(root: &Path) -> PathBuf {
 /// # Errors
 /// When the file system refuses.
 pub fn forget_test_restore(root: &Path) -> Result<(), StorageError> {
-    let path = test_restore(root);
-    match fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(StorageError::file("removing the folder", &path, &error))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    remove_dir(&test_restore(root))
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use kvorum_manifest::Fault;
 
 use super::applied::Applied;
 use super::damage::Damage;
+pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
 use crate::SnapshotMeta;
 use crate::engine::{EngineOptions, check_files, check_old_files};
@@ -384,15 +385,6 @@ pub(super) fn sync_files(dir: &Path) -> Result<(), StorageError> {
         File::open(entry.map_err(failed)?.path()).and_then(|file| file.sync_all()).map_err(failed)?;
     }
     sync_dir(dir)
-}
-
-/// Removes a folder and all in it, if it is there.
-pub(super) fn remove_dir(path: &Path) -> Result<(), StorageError> {
-    match fs::remove_dir_all(path) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(StorageError::file("removing the folder", path, &error)),
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@
 //! in `raft.rs`.
 
 pub(super) mod batch;
-mod copied;
 mod milestones;
 mod opening;
 mod raft;
@@ -33,7 +32,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::batch::Applier;
-use self::copied::Copied;
 pub use self::milestones::Milestone;
 use self::milestones::Milestones;
 pub use self::snapshots::Snapshots;
@@ -41,6 +39,7 @@ use self::standstill::Standstill;
 use super::applied::Applied;
 use super::apply;
 use super::damage::{Damage, Found};
+use super::data_dir::Marker;
 use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
 use super::recent::RecentEvents;
@@ -96,7 +95,10 @@ struct State {
     folder: PathBuf,
     options: EngineOptions,
     generation: ArcSwap<Generation>,
-    copied: Copied,
+    /// Set while the state is a copy of a peer's. Replicas that have applied the same log agree, unless one
+    /// of them is damaged. A copy agrees with the node that has sent it in any case, and so says nothing
+    /// against a third one until others have confirmed it.
+    copied: Marker,
 }
 
 impl State {
@@ -106,7 +108,7 @@ impl State {
 
     /// Makes `copy`, which came from a peer, the generation that the next start opens.
     fn switch_to(&self, copy: &Generation) -> Result<(), StorageError> {
-        self.copied.begin()?;
+        self.copied.set(true)?;
         // From here on a restart may open the new generation, even if this fails.
         copy.keep();
         generation::set_current(&self.folder, copy.number())
@@ -239,6 +241,19 @@ impl StateMachineStore {
     /// installed.
     pub fn dir(&self) -> PathBuf {
         self.shared.state.folder_of(&self.shared.state.generation.load())
+    }
+
+    /// True if the state came from a peer, and nobody has [confirmed](Self::confirm_copy) it.
+    pub fn is_copy(&self) -> bool {
+        self.shared.state.copied.is_set()
+    }
+
+    /// Notes that the state is what replicas have that applied the log themselves.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn confirm_copy(&self) -> Result<(), StorageError> {
+        self.shared.state.copied.set(false)
     }
 
     /// Takes note of `error`, which a read of the state has met, if it tells of damage.

@@ -7,14 +7,16 @@
 
 use std::env;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use super::outcome::Failure;
 use crate::NodeId;
 use crate::error::StorageError;
-use crate::store::data_dir::{RESTORING, create_dir, missing_folders, refound_at_start, reserve, sync_dir};
+use crate::store::data_dir::{
+    RESTORING, create_dir, missing_folders, refound_at_start, remove_dir, reserve, sync_dir,
+};
 
 /// The folder of the state, here and in a data folder.
 const STATE: &str = "state";
@@ -99,16 +101,7 @@ impl Site {
 
     fn clear(&self) -> Result<(), StorageError> {
         // The one that says whose the other is goes last.
-        for name in [STATE, RESTORING] {
-            let path = self.root.join(name);
-            match fs::remove_dir_all(&path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(StorageError::file("removing the folder", &path, &error));
-                }
-                Ok(()) | Err(_) => {}
-            }
-        }
-        Ok(())
+        [STATE, RESTORING].iter().try_for_each(|name| remove_dir(&self.root.join(name)))
     }
 }
 

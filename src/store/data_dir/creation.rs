@@ -122,6 +122,18 @@ pub fn create_dir(path: &Path) -> Result<(), StorageError> {
     created.map_err(|error| StorageError::file("creating the folder", path, &error))
 }
 
+/// Removes a folder and all in it, if it is there.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn remove_dir(path: &Path) -> Result<(), StorageError> {
+    match fs::remove_dir_all(path) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(StorageError::file("removing the folder", path, &error)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
-use super::{Applier, ApplyCounters, Copied, Milestones, Progress, RulesInForce, Snapshots, Standstill};
-use super::{Shared, State, StateMachineStore};
+use super::{
+    Applier, ApplyCounters, Milestones, Progress, RulesInForce, Shared, Snapshots, Standstill, State,
+    StateMachineStore,
+};
 use crate::edge::inflight::InflightBytes;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::store::applied::Applied;
 use crate::store::damage::Damage;
-use crate::store::data_dir::DataDir;
+use crate::store::data_dir::{DataDir, Marker};
 use crate::store::generation::{self, Generation};
 use crate::store::recent::{RECENT_BYTES, RecentEvents};
 use crate::store::token_table::TokenTable;
@@ -89,13 +91,9 @@ impl StateMachineStore {
         let rules = ArcSwap::from_pointee(apply::stored_rules(generation.store())?);
         let recent = RecentEvents::new(generation.store().revision(), RECENT_BYTES);
         let (index, generation) = (applied.index(), ArcSwap::from_pointee(generation));
+        let copied = Marker::of(data, "copied");
         let shared = Shared {
-            state: State {
-                folder: data.state(),
-                options: options.clone(),
-                generation,
-                copied: Copied::of(data),
-            },
+            state: State { folder: data.state(), options: options.clone(), generation, copied },
             progress: Progress {
                 applied: applied.into(),
                 index: index.into(),
