@@ -10,7 +10,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use kvorum_backup::{Header, LARGEST_PIECE};
@@ -18,10 +17,12 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::Backups;
 use super::etcd_export::SPARED_BYTES;
+use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::error::{Error, StorageError};
+use crate::mvcc::Store;
 use crate::store::apply::{stored_rules, with_rules};
-use crate::store::snapshot::{SnapshotDir, StateCopy};
+use crate::store::snapshot::StateCopy;
 use crate::store::space::Room;
 use crate::store::{Level, Space, StateMachineStore};
 
@@ -104,25 +105,21 @@ fn copy(store: &StateMachineStore, node: NodeId, cluster_id: String) -> Result<(
         return Err(Error::unavailable(reason));
     }
     let copy = store.copy().map_err(broken)?;
-    let header = header_of(&copy.files, node, cluster_id).map_err(broken)?;
-    Ok((header, copy))
+    let created_ms = unix_ms();
+    let header = copy.files.look().and_then(|state| header_of(&state, node, cluster_id, created_ms));
+    Ok((header.map_err(broken)?, copy))
 }
 
-fn header_of(files: &SnapshotDir, node_id: NodeId, cluster_id: String) -> Result<Header, StorageError> {
-    #[expect(clippy::disallowed_methods, reason = "a backup tells people when it was made")]
-    let now = SystemTime::now();
-    let created = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let store = files.look()?;
-    let (revision, state_hash) = with_rules(store.state_hash(), stored_rules(&store)?.hash());
-    Ok(Header {
-        cluster_id,
-        node_id,
-        revision,
-        compacted: store.compacted_revision(),
-        state_hash,
-        created_ms: u64::try_from(created.as_millis()).unwrap_or(u64::MAX),
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-    })
+/// The header of a backup of `store`, which is a copy that nobody writes to.
+pub(super) fn header_of(
+    store: &Store,
+    node_id: NodeId,
+    cluster_id: String,
+    created_ms: u64,
+) -> Result<Header, StorageError> {
+    let (revision, state_hash) = with_rules(store.state_hash(), stored_rules(store)?.hash());
+    let (compacted, release) = (store.compacted_revision(), env!("CARGO_PKG_VERSION").to_owned());
+    Ok(Header { cluster_id, node_id, revision, compacted, state_hash, created_ms, release })
 }
 
 /// Sends all of the copy, unless nobody takes it any more, or the cluster needs the room that it keeps.

@@ -18,6 +18,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use openraft::vote::RaftLeaderId as _;
 
 use super::applied::Applied;
@@ -29,7 +30,7 @@ use super::snapshot::sync_files;
 use crate::codec::{read_versioned, versioned};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Store};
+use crate::mvcc::{EngineOptions, Meter, RangeQuery, ReadError, Store};
 use crate::{LogId, Member, Membership, StoredMembership};
 
 /// The cell with the archive of the cluster whose state a new one has begun with.
@@ -157,4 +158,21 @@ pub fn leap(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, Sto
         }
         session.commit()?;
     }
+}
+
+/// How many keys a restored state has, as far as `meter` lets them be read.
+///
+/// # Errors
+/// When they can't be read.
+pub fn count_keys(store: &Store, meter: &Meter<'_>) -> Result<u64, ReadError> {
+    let all = RangeQuery {
+        start: Bytes::new(),
+        end: None,
+        at: None,
+        limit: 0,
+        max_bytes: 0,
+        keys_only: true,
+        count_only: true,
+    };
+    Ok(store.range(&all, meter)?.count.unwrap_or_default())
 }

@@ -70,15 +70,6 @@ pub struct Replayed {
     pub is_rewound: bool,
 }
 
-/// How far a replay has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
-    /// Bytes that were read from the target.
-    pub read: u64,
-    /// Bytes that are to be read.
-    pub of: u64,
-}
-
 /// Makes, in the empty folder `place`, the state of a moment. The store is closed and on disk when this
 /// returns.
 ///
@@ -93,14 +84,15 @@ pub async fn replay(
     place: &Path,
     options: &EngineOptions,
 ) -> Result<Replayed, ReplayError> {
-    let (replayed, store) = follow(archive, until, place, options, &BTreeSet::new(), &|_| {}).await?;
+    let (replayed, store) = follow(archive, until, place, options, &BTreeSet::new(), &|_, _| {}).await?;
     blocking(move || Ok(store.close()?)).await?;
     Ok(replayed)
 }
 
 /// The same, for somebody who needs the state whatever it takes: where an object is spoiled, another way
 /// is looked for, by an earlier copy of the state or by the history in a later one. Answers what
-/// was in the way too, and tells how far it is. The store is open when this returns.
+/// was in the way too, and tells how many bytes it has read of how many. The store is open when this
+/// returns.
 ///
 /// # Errors
 /// As [`replay`]; the first obstacle if there is no way around it.
@@ -112,7 +104,7 @@ pub async fn replay_around(
     until: Until,
     place: &Path,
     options: &EngineOptions,
-    tell: &(dyn Fn(Progress) + Send + Sync),
+    tell: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store, Vec<ReplayError>), ReplayError> {
     let (mut avoided, mut obstacles) = (BTreeSet::new(), Vec::new());
     loop {
@@ -151,7 +143,7 @@ pub async fn keys_changed_since(
     if route::header_of(archive, &newest.begin).await?.compacted > revision {
         return Ok(None);
     }
-    let (_, store) = follow(archive, Until::Newest, place, options, &BTreeSet::new(), &|_| {}).await?;
+    let (_, store) = follow(archive, Until::Newest, place, options, &BTreeSet::new(), &|_, _| {}).await?;
     blocking(move || match store.keys_changed_since(revision) {
         Ok(keys) => Ok(Some(keys)),
         Err(ReadError::Compacted { .. }) => Ok(None),
@@ -197,12 +189,12 @@ async fn follow(
     place: &Path,
     options: &EngineOptions,
     avoided: &BTreeSet<Object>,
-    tell: &(dyn Fn(Progress) + Send + Sync),
+    tell: &(dyn Fn(u64, u64) + Send + Sync),
 ) -> Result<(Replayed, Store), ReplayError> {
     let cluster_id = archive.cluster_id().to_owned();
     let Route { base, segments, revision: wanted, time_ms } = Route::find(archive, until, avoided).await?;
     let of = base.bytes + segments.iter().map(|segment| segment.bytes).sum::<u64>();
-    let header = lay_base(archive, &base.begin, place, |read| tell(Progress { read, of })).await?;
+    let header = lay_base(archive, &base.begin, place, |read| tell(read, of)).await?;
     let mut player = {
         let (place, options, cluster_id) = (place.to_owned(), options.clone(), cluster_id.clone());
         blocking(move || Player::open(&place, &options, &cluster_id, base.begin, &header)).await?
@@ -218,7 +210,7 @@ async fn follow(
         player = next;
         proven += u64::from(is_proven);
         read += stored.bytes;
-        tell(Progress { read, of });
+        tell(read, of);
     }
     let finished = {
         let (place, options) = (place.to_owned(), options.clone());

@@ -33,11 +33,12 @@ use crate::{Entry, LogId, Membership, NodeId, TypeConfig};
 const ENTRIES_BYTES: usize = 8 << 20;
 
 /// How much of a part of a folder can be read.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Part {
     /// All that was looked at.
     Whole,
     /// There is nothing.
+    #[default]
     Missing,
     /// Not all of it, for this reason.
     Damaged(String),
@@ -60,7 +61,7 @@ impl Part {
 }
 
 /// The holdings of a stopped node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Survivor {
     /// Its log. Without one that is whole it may lack what it has confirmed.
     pub log: Part,
@@ -95,18 +96,7 @@ impl Survivor {
         let state = data.state();
         let place = generation::current(&state).map(|number| Some(generation::folder(&state, number?)));
         let (part, place) = Part::of(place)?;
-        let mut survivor = Self {
-            log: Part::Missing,
-            state: part,
-            end: None,
-            committed: 0,
-            applied: 0,
-            applied_id: None,
-            revision: OLDEST_REVISION,
-            place: None,
-            mended: None,
-            memberships: Vec::new(),
-        };
+        let mut survivor = Self { state: part, revision: OLDEST_REVISION, ..Self::default() };
         match place.flatten() {
             Some(place) => survivor.state = Part::of(survivor.come_to(place))?.0,
             None if survivor.state == Part::Whole => survivor.state = Part::Missing,
@@ -155,11 +145,8 @@ impl Survivor {
         let Some(first) = found.first else { return Ok(()) };
         // The first entry of all has the index 0, which is that of an empty state too.
         let next = if self.applied == 0 { first } else { first.max(self.applied + 1) };
-        let memberships = &mut self.memberships;
         visit(log, next, end_of(&found), |entry| {
-            if let Payload::Membership(membership) = &entry.payload {
-                memberships.push(membership.clone());
-            }
+            self.learn_members(std::slice::from_ref(entry));
             Ok(())
         })
     }
@@ -173,7 +160,7 @@ impl Survivor {
         Ok(())
     }
 
-    /// Takes note of the members that `entries` name, which lead further than it has come.
+    /// Takes note of the members that `entries` name, which lead further than its state has come.
     pub fn learn_members(&mut self, entries: &[Entry]) {
         for entry in entries {
             if let Payload::Membership(membership) = &entry.payload {

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::Parts;
 use super::trouble::Trouble;
+use crate::backups::backup::header_of;
 use crate::backups::revision_times::{Moments, unix_ms};
 use crate::error::StorageError;
 use crate::store::snapshot::StateCopy;
@@ -76,15 +77,7 @@ fn copy(parts: Parts) -> Result<Copied, Trouble> {
     let time_ms = unix_ms();
     let state = files.files.look()?;
     let milestone = Milestone::of(&state)?;
-    let header = Header {
-        cluster_id: cluster_id.unwrap_or_default(),
-        node_id,
-        revision: milestone.revision,
-        compacted: state.compacted_revision(),
-        state_hash: milestone.state_hash,
-        created_ms: time_ms,
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-    };
+    let header = header_of(&state, node_id, cluster_id.unwrap_or_default(), time_ms)?;
     Ok(Copied { files: Arc::new(files), header, space, milestone, time_ms })
 }
 

@@ -80,9 +80,9 @@ impl Archived {
     /// Makes the state in the empty folder `place`, and opens it.
     pub(super) fn replay(&self, place: &Path) -> Result<(Replay, Store), Failure> {
         let progress = Progress::new("replaying the archive");
-        let tell = |now: replay::Progress| progress.show(now.read, now.of);
+        let tell = |read, of| progress.show(read, of);
         let replaying = replay::replay_around(&self.archive, self.until, place, &OPTIONS, &tell);
-        let (made, store, obstacles) = self.runtime.block_on(replaying).map_err(explained)?;
+        let (made, store, obstacles) = self.runtime.block_on(replaying).map_err(|error| explained(&error))?;
         let missed_ms = match self.until {
             Until::Time(time_ms) if time_ms > made.newest.time_ms => Some(time_ms),
             Until::Time(_) | Until::Revision(_) | Until::Newest => None,
@@ -108,30 +108,24 @@ impl fmt::Display for Archived {
 }
 
 /// A failure with what can be done about it.
-fn explained(error: ReplayError) -> Failure {
-    let hint = match &error {
+fn explained(error: &ReplayError) -> Failure {
+    let hint = match error {
         ReplayError::Outside { windows, .. } if !windows.is_empty() => {
-            let times = times_in(windows);
-            Some(format!("{times}; the newest state is taken unless a moment is named"))
+            format!("{}; the newest state is taken unless a moment is named", times_in(windows))
         }
-        ReplayError::Spoiled { object: Object::Segment(begin), .. } => {
-            let Position { revision, time_ms, .. } = begin;
+        ReplayError::Spoiled { object: Object::Segment(Position { revision, time_ms, .. }), .. } => {
             let until = written_time(*time_ms);
-            Some(format!("everything up to {until} can still be restored, with --to-revision {revision}"))
+            format!("everything up to {until} can still be restored, with --to-revision {revision}")
         }
-        ReplayError::Empty(_) => Some("restore a single backup; see `kvorum backup status`".to_owned()),
+        ReplayError::Empty(_) => "restore a single backup; see `kvorum backup status`".to_owned(),
         ReplayError::Outside { .. }
         | ReplayError::Spoiled { .. }
         | ReplayError::Archive(_)
         | ReplayError::Skipped { .. }
         | ReplayError::Unpack(_)
-        | ReplayError::Storage(_) => None,
+        | ReplayError::Storage(_) => return unusable(error),
     };
-    let failure = unusable(error);
-    match hint {
-        Some(hint) => failure.hint(hint),
-        None => failure,
-    }
+    unusable(error).hint(hint)
 }
 
 /// The times that can be restored.

@@ -6,7 +6,6 @@
 //! Each key is written only if it is still as it was compared (`crates/cli/src/past/`).
 
 use std::ffi::OsString;
-use std::io;
 
 use kvorum_cli::moment::Moment;
 use kvorum_cli::past::{PutBackArgs, running_cluster};
@@ -43,11 +42,6 @@ pub(super) fn put_back(args: &RestoreArgs) -> Option<u8> {
     let BackArgs { prefix, yes, connection } = &args.back;
     let (prefix, connection) = (prefix.clone()?, connection.clone());
     let (mut source, is_json) = (args.source.clone(), args.form() == Format::Json);
-    let fail = |code: u8, failure: &Failure| {
-        // There is nowhere left to say that standard error is gone.
-        let _ = failure.print(args.form(), &mut io::stderr());
-        Some(code)
-    };
     let moment = source.to_revision.map(Moment::Revision).or(source.at.map(Moment::Time));
     if source.may_have_several_clusters() {
         source.running = match running_cluster(&connection, is_json) {
@@ -58,13 +52,13 @@ pub(super) fn put_back(args: &RestoreArgs) -> Option<u8> {
     let back = match (&source.from, moment) {
         (Some(_), _) => match past::open(&source) {
             Ok(stored) => PutBackArgs::of_stored(prefix, stored, connection),
-            Err(failure) => return fail(FAILED, &failure),
+            Err(failure) => return Some(failure.tell(args.form(), FAILED)),
         },
         (None, Some(moment)) => PutBackArgs::of_cluster(prefix, moment, connection),
         (None, None) => {
             let failure = Failure::new("invalid_input", "it is not said from when the keys are to come back")
                 .hint("add --at '10m ago', a date, or --to-revision; `kvorum history KEY` tells revisions");
-            return fail(USAGE, &failure);
+            return Some(failure.tell(args.form(), USAGE));
         }
     };
     let back = back.dry_run(args.dry_run).yes(*yes).json(is_json);

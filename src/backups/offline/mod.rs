@@ -35,7 +35,6 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-use std::io;
 use std::path::Path;
 
 use self::outcome::{FAILED, Failure, Format, USAGE, tell};
@@ -51,9 +50,7 @@ const OPTIONS: EngineOptions = EngineOptions::of(64 << 20, 64 << 20);
 /// Carries out `kvorum restore`, prints what came of it and gives the exit code.
 pub fn restore(args: &RestoreArgs) -> u8 {
     if let Err(failure) = args.check() {
-        // There is nowhere left to say that standard error is gone.
-        let _ = failure.print(args.form(), &mut io::stderr());
-        return USAGE;
+        return failure.tell(args.form(), USAGE);
     }
     back::put_back(args).unwrap_or_else(|| tell(args.form(), restore::restore(args)))
 }
@@ -65,11 +62,7 @@ pub fn restore(args: &RestoreArgs) -> u8 {
 pub fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> {
     let form = if command.prints_json() { Format::Json } else { Format::Text };
     let opened = command.open_stored(|archive, moment| past::open(&past::source_of(archive, moment)));
-    opened.map_err(|failure| {
-        // There is nowhere left to say that standard error is gone.
-        let _ = failure.print(form, &mut io::stderr());
-        FAILED
-    })
+    opened.map_err(|failure| failure.tell(form, FAILED))
 }
 
 /// Carries out `kvorum recover`, prints what came of it and gives the exit code.

@@ -75,7 +75,14 @@ impl Failure {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    pub(super) fn print(&self, form: Format, err: &mut dyn Write) -> io::Result<()> {
+    /// Prints it on standard error, and gives the exit code `code` back.
+    pub(super) fn tell(&self, form: Format, code: u8) -> u8 {
+        // There is nowhere left to say that standard error is gone.
+        let _ = self.print(form, &mut io::stderr());
+        code
+    }
+
+    fn print(&self, form: Format, err: &mut dyn Write) -> io::Result<()> {
         let Self { code, message, hint } = self;
         match form {
             Format::Json => {
@@ -115,11 +122,7 @@ impl From<ReadError> for Failure {
 pub(super) fn tell(form: Format, outcome: Result<Report, Failure>) -> u8 {
     let Report { lines, json } = match outcome {
         Ok(report) => report,
-        Err(failure) => {
-            // There is nowhere left to say that standard error is gone.
-            let _ = failure.print(form, &mut io::stderr());
-            return FAILED;
-        }
+        Err(failure) => return failure.tell(form, FAILED),
     };
     let text = match form {
         Format::Json => json.to_string(),
@@ -133,7 +136,7 @@ pub(super) fn tell(form: Format, outcome: Result<Report, Failure>) -> u8 {
     }
 }
 
-/// A failure with the archive.
+/// A failure with the source of a state.
 pub(super) fn unusable(error: impl fmt::Display) -> Failure {
     Failure::new("backup", error)
 }

@@ -9,9 +9,12 @@ use kvorum_cli::moment::Moment;
 use kvorum_cli::past::{ArchiveArgs, History, Item, KeyVersion, Past, Stored};
 
 use super::outcome::Failure;
-use super::source::{self, SourceArgs, open_past};
+use super::site::Site;
+use super::source::{Laid, Origin, SourceArgs};
 use crate::keyspace::KeyRange;
-use crate::mvcc::{KeyValue, Meter, RangeQuery, ReadError, Record, Versions, VersionsQuery};
+use crate::mvcc::{KeyValue, Meter, RangeQuery, ReadError, Record, Store, Versions, VersionsQuery};
+use crate::store::refounding::place_of_store;
+use crate::store::replay::Times;
 
 /// Bytes of keys and values that are read at once.
 const PAGE_BYTES: usize = 4 << 20;
@@ -20,7 +23,7 @@ const HISTORY_BYTES: usize = 64 << 20;
 
 /// Makes the state that `source` names, for a command to read. Its folder goes with it.
 pub(super) fn open(source: &SourceArgs) -> Result<Stored, Failure> {
-    Ok(Stored::new(Opened(open_past(source)?)))
+    Opened::of(source).map(Stored::new)
 }
 
 /// The source that a client's command names, at a moment, or else as it was last.
@@ -43,25 +46,52 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
     }
 }
 
-struct Opened(source::Past);
+/// A state of the past, in a folder that goes when this is dropped.
+pub(super) struct Opened {
+    /// Open, and at the wanted moment. First, so that it is closed before its folder goes.
+    pub(super) store: Store,
+    /// A time at which its revision had been reached, in milliseconds of Unix time, if it is known.
+    time_ms: Option<u64>,
+    /// The times of this and of earlier revisions, as far as they are known.
+    pub(super) times: Times,
+    /// The place that it comes from, for people.
+    origin: String,
+    _site: Site,
+}
 
 impl Opened {
+    /// Makes the state that `source` names in a folder among temporary files, and opens it. Blocks until it
+    /// is there, and must not be called by an asynchronous task.
+    ///
+    /// # Errors
+    /// When there is no such state, or it can't be read or written.
+    pub(super) fn of(source: &SourceArgs) -> Result<Self, Failure> {
+        let source = source.look()?;
+        let site = Site::temporary()?;
+        let Laid { store, origin, .. } = source.lay(&place_of_store(&site.state()), false)?;
+        let revision = store.revision();
+        let age = if let Origin::Archive(replay) = &origin { replay.age() } else { None };
+        let from = age.map_or_else(|| source.to_string(), |age| format!("{source} ({age})"));
+        let (time_ms, times) = (origin.time_ms(revision), origin.into_times(revision));
+        Ok(Self { store, time_ms, times, origin: from, _site: site })
+    }
+
     fn failed(&self, error: &ReadError) -> String {
-        format!("cannot read the state of {}: {error}", self.0.origin)
+        format!("cannot read the state of {}: {error}", self.origin)
     }
 }
 
 impl Past for Opened {
     fn origin(&self) -> &str {
-        &self.0.origin
+        &self.origin
     }
 
     fn revision(&self) -> i64 {
-        self.0.revision
+        self.store.revision()
     }
 
     fn time_ms(&self) -> Option<u64> {
-        self.0.time_ms
+        self.time_ms
     }
 
     fn items(&self, prefix: &[u8], after: Option<&[u8]>) -> Result<Vec<Item>, String> {
@@ -76,7 +106,7 @@ impl Past for Opened {
             keys_only: false,
             count_only: false,
         };
-        let page = self.0.store.range(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
+        let page = self.store.range(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
         Ok(page.items.into_iter().map(|KeyValue { key, record }| item(key, record)).collect())
     }
 
@@ -89,13 +119,12 @@ impl Past for Opened {
             max_bytes: HISTORY_BYTES,
             without_values: false,
         };
-        let found =
-            self.0.store.versions(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
+        let found = self.store.versions(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
         let Versions { revision, compacted, items, more } = found;
         let versions = items.into_iter().map(|version| KeyVersion {
             revision: version.revision,
             item: version.record.map(|record| item(key.clone(), record)),
-            time_ms: self.0.times.of(version.revision),
+            time_ms: self.times.of(version.revision),
         });
         Ok(History { revision, compacted_revision: compacted, versions: versions.collect(), more })
     }

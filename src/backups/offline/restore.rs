@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
 use kvorum_backup::Header;
 use kvorum_cli::counted;
@@ -16,9 +15,9 @@ use super::site::Site;
 use super::source::{Laid, Origin, Source, SourceArgs};
 use crate::NodeId;
 use crate::command::Alarm;
-use crate::mvcc::{Meter, RangeQuery, ReadError, Store};
+use crate::mvcc::Meter;
 use crate::store::apply::stored_rules;
-use crate::store::refounding::{complete_state, leap, note_former, place_of_store};
+use crate::store::refounding::{complete_state, count_keys, leap, note_former, place_of_store};
 use crate::store::replay::Replayed;
 
 /// The end of the command's help.
@@ -146,7 +145,7 @@ impl Restored {
         let place = place_of_store(state);
         let laid = source.lay(&place, args.dry_run)?;
         let Laid { store, origin, proven, mut keys_left_out, is_rewound } = laid;
-        let (revision, keys) = (store.revision(), count(&store)?);
+        let (revision, keys) = (store.revision(), count_keys(&store, &Meter::unlimited())?);
         let bumped = if args.source.keep_revisions {
             revision
         } else {
@@ -276,20 +275,6 @@ impl Restored {
             "dry_run": args.dry_run,
         })
     }
-}
-
-/// How many keys there are.
-fn count(store: &Store) -> Result<u64, ReadError> {
-    let all = RangeQuery {
-        start: Bytes::new(),
-        end: None,
-        at: None,
-        limit: 0,
-        max_bytes: 0,
-        keys_only: true,
-        count_only: true,
-    };
-    Ok(store.range(&all, &Meter::unlimited())?.count.unwrap_or_default())
 }
 
 /// How a cluster is made of the folder.

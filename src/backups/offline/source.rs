@@ -11,13 +11,11 @@ use kvorum_cli::moment::parse_moment;
 use super::OPTIONS;
 use super::archived::{Archived, Replay};
 use super::etcd::{self, Built};
-use super::outcome::Failure;
-use super::site::Site;
+use super::outcome::{Failure, unusable};
 use crate::command::FEATURE_LEVEL;
 use crate::engine::check_old_files;
 use crate::mvcc::{OLDEST_REVISION, Store};
 use crate::store::data_dir::create_dir;
-use crate::store::refounding::place_of_store;
 use crate::store::replay::{Replayed, Times};
 
 /// The place that a state comes from, and the moment that is wanted of it.
@@ -61,7 +59,7 @@ impl SourceArgs {
     pub(super) fn look(&self) -> Result<Source, Failure> {
         let Some(from) = &self.from else {
             let hint = "name a backup, a snapshot of etcd or an archive with --from";
-            return Err(Failure::new("backup", "there is nothing to restore from").hint(hint));
+            return Err(unusable("there is nothing to restore from").hint(hint));
         };
         if Target::is_target(from) {
             self.refuse_to_keep_revisions(from)?;
@@ -69,7 +67,7 @@ impl SourceArgs {
         }
         let file = PathBuf::from(from);
         let is_backup = kvorum_backup::is_backup(&file)
-            .map_err(|error| Failure::new("backup", format!("cannot read {from}: {error}")))?;
+            .map_err(|error| unusable(format!("cannot read {from}: {error}")))?;
         self.refuse_for_archives(from)?;
         let to_revision = self.to_revision;
         if !is_backup {
@@ -77,12 +75,12 @@ impl SourceArgs {
             return Ok(Source::Etcd { file, to_revision, skip_hash_check, keeps_history });
         }
         self.refuse_to_keep_revisions(from)?;
-        let header = kvorum_backup::read_header(&file).map_err(|error| Failure::new("backup", error))?;
+        let header = kvorum_backup::read_header(&file).map_err(unusable)?;
         let (oldest, newest) = (header.compacted.max(OLDEST_REVISION), header.revision);
         match to_revision {
             Some(revision) if !(oldest..=newest).contains(&revision) => {
                 let has = format!("{from} has those from {oldest} to {newest}");
-                Err(Failure::new("backup", format!("cannot restore revision {revision}: {has}")))
+                Err(unusable(format!("cannot restore revision {revision}: {has}")))
             }
             Some(_) | None => Ok(Source::Backup { file, header, to_revision }),
         }
@@ -95,7 +93,7 @@ impl SourceArgs {
             return Ok(());
         }
         let message = format!("{from} is no snapshot of etcd, and --keep-revisions is for these alone");
-        Err(Failure::new("backup", message).hint("leave it out, or name what `kvorum migrate --save` made"))
+        Err(unusable(message).hint("leave it out, or name what `kvorum migrate --save` made"))
     }
 
     /// Refuses for a single file what only an archive can do.
@@ -104,11 +102,11 @@ impl SourceArgs {
             let message = format!("{file} is a single file, which knows no times but its own");
             let hint = "name a revision with --to-revision, for `kvorum backup list` tells which one was the \
                         last when; or the archive that nodes have as --backup-to, which has every moment";
-            return Err(Failure::new("backup", message).hint(hint));
+            return Err(unusable(message).hint(hint));
         }
         if self.cluster.is_some() || self.key_file.is_some() {
             let message = format!("{file} is a single file, and --cluster and --key-file are for archives");
-            return Err(Failure::new("backup", message).hint("leave them out, or name an archive"));
+            return Err(unusable(message).hint("leave them out, or name an archive"));
         }
         Ok(())
     }
@@ -179,7 +177,7 @@ impl Origin {
     }
 
     /// The same for `revision`, which was made, and all before it.
-    fn into_times(self, revision: i64) -> Times {
+    pub(super) fn into_times(self, revision: i64) -> Times {
         let known = self.time_ms(revision).map(|time_ms| Mark { time_ms, revision });
         let mut times = if let Self::Archive(replay) = self { replay.made.times } else { Times::default() };
         times.note(known);
@@ -204,15 +202,14 @@ impl Source {
     /// Makes the state in the folder `place`, which is not there yet, and proves its history if that is
     /// wanted.
     pub(super) fn lay(&self, place: &Path, with_proof: bool) -> Result<Laid, Failure> {
-        let unusable = |error: &dyn fmt::Display| Failure::new("backup", error);
         create_dir(place)?;
         let (origin, wanted, mut store) = match self {
             Self::Backup { file, header, to_revision } => {
-                let unpacked = kvorum_backup::unpack(file, place).map_err(|error| unusable(&error))?;
+                let unpacked = kvorum_backup::unpack(file, place).map_err(unusable)?;
                 if !unpacked.is_proven {
                     check_old_files(place).map_err(|error| {
                         let message = format!("{self} was made of damaged files: {error}");
-                        Failure::new("backup", message).hint("take another backup")
+                        unusable(message).hint("take another backup")
                     })?;
                 }
                 (Origin::Backup(header.clone()), *to_revision, Store::open(place, &OPTIONS)?)
@@ -220,7 +217,7 @@ impl Source {
             Self::Etcd { file, to_revision, skip_hash_check, keeps_history } => {
                 let built =
                     etcd::build(file, place, *to_revision, *skip_hash_check, *keeps_history, &OPTIONS);
-                let built = built.map_err(|error| unusable(&error))?;
+                let built = built.map_err(unusable)?;
                 (Origin::Etcd(built), *to_revision, Store::open(place, &OPTIONS)?)
             }
             Self::Archive(archived) => {
@@ -251,13 +248,13 @@ impl Source {
             let known = format!("this release understands up to {FEATURE_LEVEL}");
             let message = format!("{self} is of a cluster with feature level {level}, and {known}");
             let hint = "restore it with the release that made it, or a newer one";
-            return Err(Failure::new("backup", message).hint(hint));
+            return Err(unusable(message).hint(hint));
         }
         match origin {
             Origin::Backup(header) if header.revision != found => {
                 let said = header.revision;
                 let message = format!("{self} says that it has revision {said}, and has {found}");
-                Err(Failure::new("backup", message).hint("take another backup"))
+                Err(unusable(message).hint("take another backup"))
             }
             Origin::Backup(_) | Origin::Etcd(_) | Origin::Archive(_) => Ok(()),
         }
@@ -271,35 +268,4 @@ impl fmt::Display for Source {
             Self::Archive(archived) => write!(f, "{archived}"),
         }
     }
-}
-
-/// A state of the past, in a folder that goes when this is dropped.
-pub(super) struct Past {
-    /// Open, and at the wanted moment. First, so that it is closed before its folder goes.
-    pub(super) store: Store,
-    /// Its revision; that of `store`.
-    pub(super) revision: i64,
-    /// A time at which that had been reached, in milliseconds of Unix time, if it is known.
-    pub(super) time_ms: Option<u64>,
-    /// The times of this and of earlier revisions, as far as they are known.
-    pub(super) times: Times,
-    /// The place that it comes from, for people.
-    pub(super) origin: String,
-    _site: Site,
-}
-
-/// Makes the state that `source` names in a folder among temporary files, and opens it. Blocks until it
-/// is there, and must not be called by an asynchronous task.
-///
-/// # Errors
-/// When there is no such state, or it can't be read or written.
-pub(super) fn open_past(source: &SourceArgs) -> Result<Past, Failure> {
-    let source = source.look()?;
-    let site = Site::temporary()?;
-    let Laid { store, origin, .. } = source.lay(&place_of_store(&site.state()), false)?;
-    let revision = store.revision();
-    let age = if let Origin::Archive(replay) = &origin { replay.age() } else { None };
-    let from = age.map_or_else(|| source.to_string(), |age| format!("{source} ({age})"));
-    let (time_ms, times) = (origin.time_ms(revision), origin.into_times(revision));
-    Ok(Past { store, revision, time_ms, times, origin: from, _site: site })
 }

@@ -13,7 +13,6 @@ use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use kvorum_archive::{Archive, ArchiveError};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
@@ -21,10 +20,10 @@ use tokio::sync::oneshot;
 use crate::backups::listing::Site;
 use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Meter, RangeQuery, Store};
+use crate::mvcc::{EngineOptions, Meter, Store};
 use crate::store::apply::{stored_rules, with_rules};
 use crate::store::data_dir::{create_dir, forget_test_restore, test_restore};
-use crate::store::refounding::place_of_store;
+use crate::store::refounding::{count_keys, place_of_store};
 use crate::store::replay::{ReplayError, Replayed, Until, replay};
 use crate::store::{Level, Space};
 
@@ -118,7 +117,7 @@ impl Trial {
             let archive = self.site.open(true).await.map_err(text)?;
             let outcome = match self.trace(&archive).await {
                 Ok(()) => replay(&archive, Until::Newest, store, &OPTIONS).await,
-                Err(error) => Err(ReplayError::Archive(error)),
+                Err(error) => Err(error.into()),
             };
             match outcome {
                 Err(ReplayError::Archive(error @ ArchiveError::Store { .. })) if attempt < ATTEMPTS => {
@@ -189,17 +188,7 @@ fn count(place: &Path, replayed: &Replayed, may_go_on: &dyn Fn() -> bool) -> Res
         ));
     }
     store.prove_within(&Meter::asking(may_go_on)).map_err(text)?;
-    let all = RangeQuery {
-        start: Bytes::new(),
-        end: None,
-        at: None,
-        limit: 0,
-        max_bytes: 0,
-        keys_only: true,
-        count_only: true,
-    };
-    let page = store.range(&all, &Meter::asking(may_go_on)).map_err(text)?;
-    Ok(page.count.unwrap_or_default())
+    count_keys(&store, &Meter::asking(may_go_on)).map_err(text)
 }
 
 /// The folder of a test restore in a data folder, which goes when this is dropped.

@@ -63,19 +63,15 @@ impl Laying {
     pub(super) fn finish(self) -> Result<Header, ReplayError> {
         self.decoder.finish().map_err(|fault| self.spoiled(&fault))?;
         let header = self.header.clone().ok_or_else(|| self.spoiled(&Fault::NotBackup))?;
-        let Self { cluster_id, begin, place, decoder, unpacker, .. } = self;
-        unpacker.finish()?;
-        if !decoder.is_proven() {
-            check_old_files(&place).map_err(|error| {
-                let is_damage = error.is_damage();
-                if is_damage {
-                    ReplayError::spoiled(&cluster_id, Object::Base(begin), error)
-                } else {
-                    error.into()
-                }
-            })?;
+        self.unpacker.finish()?;
+        let checked = if self.decoder.is_proven() { Ok(()) } else { check_old_files(&self.place) };
+        match checked {
+            Ok(()) => Ok(header),
+            Err(error) if error.is_damage() => {
+                Err(ReplayError::spoiled(&self.cluster_id, Object::Base(self.begin), error))
+            }
+            Err(error) => Err(error.into()),
         }
-        Ok(header)
     }
 
     fn spoiled(&self, fault: &Fault) -> ReplayError {

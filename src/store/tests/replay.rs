@@ -308,7 +308,7 @@ async fn a_damaged_object_is_named_and_gone_around_where_there_is_a_way() {
     assert!(refused.to_string().contains(&spoiled.to_string()), "{refused}");
     let around = place();
     let (replayed, store, obstacles) =
-        replay_around(&archive, until, around.path(), &options, &|_| {}).await.unwrap();
+        replay_around(&archive, until, around.path(), &options, &|_, _| {}).await.unwrap();
     store.close().unwrap();
     assert_eq!((replayed.base, obstacles.len()), (second_base, 1));
     archived.assert_is_as_then(&replayed, around.path());
@@ -317,7 +317,8 @@ async fn a_damaged_object_is_named_and_gone_around_where_there_is_a_way() {
     let spoiled = Object::Base(second_base);
     archived.damage(spoiled);
     let around = place();
-    let refused = replay_around(&archive, Until::Newest, around.path(), &options, &|_| {}).await.unwrap_err();
+    let refused =
+        replay_around(&archive, Until::Newest, around.path(), &options, &|_, _| {}).await.unwrap_err();
     assert!(refused.to_string().contains(&spoiled.to_string()), "{refused}");
     // The state before it is as good as ever.
     let until = Until::Revision(second_segment.revision);
@@ -350,7 +351,7 @@ async fn a_copy_that_was_made_of_a_damaged_file_is_named_and_gone_around() {
     assert!(refused.to_string().contains(&spoiled.to_string()), "{refused}");
 
     let around = place();
-    let made = replay_around(&archive, Until::Newest, around.path(), &options, &|_| {}).await.unwrap();
+    let made = replay_around(&archive, Until::Newest, around.path(), &options, &|_, _| {}).await.unwrap();
     let (replayed, store, obstacles) = made;
     store.close().unwrap();
     assert_eq!((replayed.base, replayed.newest, obstacles.len()), (first, archived.position(), 1));

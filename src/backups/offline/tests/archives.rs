@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use kvorum_archive::{Archive, End, Mark, Position, Segment, SegmentHeader, Target};
 
+use kvorum_cli::past::Past as _;
+
 use super::*;
 use crate::codec::Writer as _;
 use crate::store::refounding::former_of;
@@ -100,8 +102,8 @@ fn an_archive_gives_back_the_state_of_a_time() {
     assert_eq!([value(&store, "a"), value(&store, "b")], ["4", "3"]);
     assert!(store.revision() > 1_000_000_000);
 
-    let past = source::open_past(&parsed(&["--from", text(&target), "--to-revision", "9"])).unwrap();
-    assert_eq!((past.revision, past.time_ms), (9, Some(NOON + 8_000)));
+    let past = past::Opened::of(&parsed(&["--from", text(&target), "--to-revision", "9"])).unwrap();
+    assert_eq!((past.revision(), past.time_ms()), (9, Some(NOON + 8_000)));
     assert_eq!([value(&past.store, "a"), value(&past.store, "b")], ["8", "9"]);
     let times = [1, 2, 6, 9].map(|revision| past.times.of(revision));
     assert_eq!(times, [None, Some(NOON + 1_000), Some(NOON + 5_000), Some(NOON + 8_000)]);
@@ -123,8 +125,8 @@ fn put_back(target: &Path, running: &str, more: &[&str]) -> Result<String, Failu
     let mut args: source::SourceArgs = parsed(&[&["--from", text(target)], more].concat());
     assert!(args.may_have_several_clusters());
     args.running = Some(running.to_owned());
-    let past = source::open_past(&args)?;
-    Ok(past.origin.rsplit(' ').next().unwrap().to_owned())
+    let past = past::Opened::of(&args)?;
+    Ok(past.origin().rsplit(' ').next().unwrap().to_owned())
 }
 
 #[test]
