@@ -7,7 +7,6 @@ use crate::NodeId;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{CallError, Purpose};
-use crate::openraft_network::wire::JSON;
 
 /// How long a change of the membership may take to commit.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -27,21 +26,16 @@ impl Members {
         target: NodeId,
         addr: &str,
     ) -> Result<ManageResponse, Error> {
-        let body = serde_json::to_vec(request).map_err(|error| self.node.internal(error))?;
         let patience = self.longest_change() + FORWARD_MARGIN;
-        let answer = self
-            .node
-            .transport
-            .call_as(Purpose::Forward, target, addr, "/manage", JSON, body.into(), patience)
-            .await
-            .map_err(|error| match error {
-                CallError::Unreachable { .. } | CallError::Refused { .. } => {
-                    Error::unavailable(error.to_string())
-                }
-                CallError::Broken { .. } | CallError::Timeout { .. } => {
-                    Error::Unknown { reason: error.to_string() }
-                }
-            })?;
+        let asking = self.node.transport.ask(Purpose::Forward, target, addr, "/manage", request, patience);
+        let answer = asking.await.map_err(|error| match error {
+            CallError::Unreachable { .. } | CallError::Refused { .. } => {
+                Error::unavailable(error.to_string())
+            }
+            CallError::Broken { .. } | CallError::Timeout { .. } => {
+                Error::Unknown { reason: error.to_string() }
+            }
+        })?;
         match serde_json::from_slice(&answer) {
             Ok(ManageResponse::Failed(error)) => Err(error.into_error()),
             Ok(response) => Ok(response),

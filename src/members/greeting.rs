@@ -20,7 +20,6 @@ use sha2::Sha256;
 use super::Members;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, Purpose};
-use crate::openraft_network::wire::JSON;
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::data_dir::{ClusterId, DataDir, LogPosition};
 use crate::store::roster::Roster;
@@ -188,6 +187,7 @@ impl Members {
         }
         let initialized = self.node.is_initialized().await?;
         let belonging = self.node.data.belonging();
+        let plan = self.node.config.etcd.as_ref().and_then(|etcd| etcd.plan.as_ref());
         let mut introduction = Introduction {
             node_id: self.node.id(),
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
@@ -201,13 +201,7 @@ impl Members {
             roster: belonging
                 .filter(|_| secret.is_some() || !self.node.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.consensus.view().membership)),
-            plan: self
-                .node
-                .config
-                .etcd
-                .as_ref()
-                .and_then(|etcd| etcd.plan.as_ref())
-                .map(|plan| plan.key.clone()),
+            plan: plan.map(|plan| plan.key.clone()),
             is_missed: self.node.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
@@ -299,12 +293,10 @@ impl Members {
                 code: "wrong_node",
                 message: format!("the node at {addr} can't be a member of this cluster: {message}"),
             }),
-            Err(CallError::Unreachable { reason, .. } | CallError::Broken { reason, .. }) => {
-                Err(not_started(addr, &reason))
-            }
-            Err(CallError::Timeout { after, .. }) => {
-                Err(not_started(addr, &format!("no answer within {after:?}")))
-            }
+            Err(error) => Err(Error::unavailable(format!(
+                "no node answers at {addr} ({}); start the node first",
+                error.reason()
+            ))),
         }
     }
 }
@@ -327,8 +319,7 @@ pub(crate) async fn greet(
     let nonce = nonce.map_err(|error| broken(format!("no random number to greet it with: {error}")))?;
     let mut greeting = Greeting { nonce, proof: None, invitation };
     greeting.proof = secret.map(|secret| written(greeting.proven_by(secret)));
-    let body = serde_json::to_vec(&greeting).map_err(|error| broken(error.to_string()))?.into();
-    let answer = transport.call_as(Purpose::Heartbeat, id, addr, GREETING, JSON, body, PATIENCE).await?;
+    let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, PATIENCE).await?;
     let introduction: Introduction =
         serde_json::from_slice(&answer).map_err(|error| broken(format!("it is no Kvorum node: {error}")))?;
     if let Some(secret) = secret
@@ -350,10 +341,6 @@ pub(crate) async fn greet(
         });
     }
     Ok(introduction)
-}
-
-fn not_started(addr: &str, reason: &str) -> Error {
-    Error::unavailable(format!("no node answers at {addr} ({reason}); start the node first"))
 }
 
 /// The answer to who wants a node to join that does not introduce itself.

@@ -13,7 +13,6 @@ use super::Members;
 use crate::NodeId;
 use crate::openraft_network::forward::{ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::{ANY_NODE, CallError, JOIN, Purpose};
-use crate::openraft_network::wire::JSON;
 
 /// How long the cluster may take to make the node a member.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -85,9 +84,7 @@ impl Members {
         }
         let (mine, my_addr) = (self.node.id(), self.node.addrs.advertise.clone());
         let application = Application { id: mine, addr: my_addr.clone(), votes };
-        let body = serde_json::to_vec(&application).map_err(|error| refused(error.to_string()))?;
-        let transport = &self.node.transport;
-        let asking = transport.call_as(Purpose::Forward, id, addr, JOIN, JSON, body.into(), PATIENCE);
+        let asking = self.node.transport.ask(Purpose::Forward, id, addr, JOIN, &application, PATIENCE);
         let answer = match asking.await {
             Ok(answer) => answer,
             // The greeting has shown that it is not for want of a secret that there is.
@@ -99,11 +96,7 @@ impl Members {
         match serde_json::from_slice(&answer) {
             Ok(ManageResponse::Done) => Ok(()),
             Ok(ManageResponse::Failed(error)) => Err(refused(error.into_error().to_string())),
-            Ok(
-                other @ (ManageResponse::Leader(_)
-                | ManageResponse::Replication { .. }
-                | ManageResponse::Fingerprint(_)),
-            ) => Err(refused(format!("it gave an answer to something else: {other:?}"))),
+            Ok(other) => Err(refused(format!("it gave an answer to something else: {other:?}"))),
             Err(error) => Err(refused(format!("its answer can't be understood: {error}"))),
         }
     }

@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use serde_json::json;
 use tokio::sync::watch;
 
 use crate::consensus::view::View;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
-use crate::openraft_network::wire::JSON;
 
 const PAUSE: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -26,17 +25,9 @@ pub(super) async fn run(transport: Transport, mut view: watch::Receiver<View>) {
                 transport.contacts().forget(peer);
                 continue;
             };
-            let call = transport.call_as(
-                Purpose::Heartbeat,
-                peer,
-                &addr,
-                "/peer-status",
-                JSON,
-                Bytes::from_static(b"{}"),
-                PATIENCE,
-            );
             // The transport notes and tells how it went.
-            drop(call.await);
+            let _ =
+                transport.ask(Purpose::Heartbeat, peer, &addr, "/peer-status", &json!({}), PATIENCE).await;
         }
     }
 }

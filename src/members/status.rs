@@ -10,7 +10,6 @@ use crate::NodeId;
 use crate::command::Alarm;
 use crate::openraft_network::inbound::Refusal;
 use crate::openraft_network::transport::Purpose;
-use crate::openraft_network::wire::JSON;
 
 /// How long a peer may take to tell its status.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -111,16 +110,12 @@ impl RaisedAlarm {
 impl Members {
     /// Asks another member for its status, and remembers where clients reach it.
     pub(crate) async fn status_of(&self, id: NodeId, addr: &str) -> Result<Status, String> {
-        let body = bytes::Bytes::from_static(b"{}");
-        let answer = self
-            .node
-            .transport
-            .call_as(Purpose::Forward, id, addr, "/peer-status", JSON, body, STATUS_TIMEOUT)
-            .await
-            .map_err(|error| match error.code() {
-                Some(Refusal::DAMAGED_LOG) => error.reason(),
-                Some(_) | None => error.to_string(),
-            })?;
+        let (transport, nothing) = (&self.node.transport, serde_json::json!({}));
+        let asking = transport.ask(Purpose::Forward, id, addr, "/peer-status", &nothing, STATUS_TIMEOUT);
+        let answer = asking.await.map_err(|error| match error.code() {
+            Some(Refusal::DAMAGED_LOG) => error.reason(),
+            Some(_) | None => error.to_string(),
+        })?;
         let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         self.client_addrs.remember(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
         Ok(status)

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 use super::traffic::Exchange;
 use super::transport::{AnswerBody, CallError, PeerBody, Purpose, Transport};
-use super::wire::{BINARY_STREAM, Encoding, FrameDecoder, JSON_STREAM, encode_frame};
+use super::wire::{FrameDecoder, encode_frame};
 use crate::{LogId, NodeId, TypeConfig};
 
 /// How long a peer may leave appends unanswered. Well above a slow disk's
@@ -76,11 +76,7 @@ where
         Ok::<_, io::Error>(Frame::data(frame))
     });
     let body: PeerBody = StreamBody::new(frames).boxed_unsync();
-    let content_type = match encoding {
-        Encoding::Binary => BINARY_STREAM,
-        Encoding::Json => JSON_STREAM,
-    };
-    let opening = transport.open(Purpose::Append, target, &addr, "/append", content_type, body);
+    let opening = transport.open(Purpose::Append, target, &addr, "/append", encoding.stream_type(), body);
     let response = match tokio::time::timeout(STALL, opening).await {
         Ok(response) => response.map_err(|error| to_rpc_error(&error))?,
         Err(_) => return Err(timed_out(&transport, target)),
@@ -252,6 +248,7 @@ pub fn to_rpc_error(error: &CallError) -> RPCError<TypeConfig> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::wire::Encoding;
     use openraft::vote::RaftLeaderId as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
@@ -264,7 +261,7 @@ mod tests {
     fn transport() -> Transport {
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        Transport::new(data, None, Encoding::Binary).unwrap()
+        Transport::over(crate::openraft_network::Carrier::default(), data, None, Encoding::Binary).unwrap()
     }
 
     fn request() -> AppendEntriesRequest<TypeConfig> {

@@ -4,7 +4,6 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::Stream;
 use openraft::OptionalSend;
 use openraft::alias::SnapshotOf;
@@ -75,22 +74,15 @@ impl Peer {
         request: &Q,
         deadline: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let encoding = self.transport.encoding();
-        let body: Bytes = request.encode(encoding);
-        let answer =
-            self.transport.call(purpose, self.target, &self.addr, path, body, deadline).await.map_err(
-                |error| match error {
-                    CallError::Timeout { target, after, .. } => RPCError::Timeout(Timeout {
-                        action,
-                        id: self.transport.node_id(),
-                        target,
-                        timeout: after,
-                    }),
-                    other @ (CallError::Unreachable { .. }
-                    | CallError::Broken { .. }
-                    | CallError::Refused { .. }) => to_rpc_error(&other),
-                },
-            )?;
+        let (transport, target, encoding) = (&self.transport, self.target, self.transport.encoding());
+        let body = request.encode(encoding);
+        let answer = match transport.call(purpose, target, &self.addr, path, body, deadline).await {
+            Ok(answer) => answer,
+            Err(CallError::Timeout { after: timeout, .. }) => {
+                return Err(RPCError::Timeout(Timeout { action, id: transport.node_id(), target, timeout }));
+            }
+            Err(error) => return Err(to_rpc_error(&error)),
+        };
         A::decode(encoding, answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 }
@@ -236,7 +228,9 @@ mod tests {
         let addr = listener.local_addr().unwrap().to_string();
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        let transport = Transport::new(data, None, Encoding::Binary).unwrap();
+        let transport =
+            Transport::over(crate::openraft_network::Carrier::default(), data, None, Encoding::Binary)
+                .unwrap();
         let mut peer = Peer::new(transport, 2, addr, Purpose::Heartbeat, Pace { bytes_per_second: 0 });
         let heartbeat = || AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),

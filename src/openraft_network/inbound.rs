@@ -409,15 +409,15 @@ impl Inbound {
         });
         // The sender of a state that this node has asked for need not lead.
         let is_awaited = self.inner.store.awaits_state();
-        if let Ok(announced) = announcement.await {
+        if let Ok(theirs) = announcement.await {
             let mine: Vote = self.inner.raft.metrics().borrow_watched().vote;
-            if mine > announced.vote && !is_awaited {
+            if mine > theirs && !is_awaited {
                 return Ok(SnapshotResponse::<TypeConfig>::new(mine).encode(encoding));
             }
-            self.inner.suffrage.may_follow(&announced.vote)?;
+            self.inner.suffrage.may_follow(&theirs)?;
             let _ = go_on.send(());
         }
-        let received = receiving.await.map_err(|error| Refusal::Stopped(error.to_string()))?;
+        let received = receiving.await.map_err(stopped)?;
         let Received { vote, meta, dir } = received.map_err(|error| {
             let ReceiveError::Damaged(why) = error else { return Refusal::Snapshot(error) };
             let refusal = Refusal::DamagedSnapshot { node: sender.node.unwrap_or_default(), why };
@@ -427,22 +427,14 @@ impl Inbound {
         if is_awaited {
             let store = self.inner.store.clone();
             let keeping = tasks::spawn_blocking(move || store.keep_state(&meta, &dir));
-            keeping
-                .await
-                .map_err(|error| Refusal::Stopped(error.to_string()))?
-                .map_err(ReceiveError::from)?;
+            keeping.await.map_err(stopped)?.map_err(ReceiveError::from)?;
             return Err(Refusal::Kept);
         }
         // Raft would stop the node over a snapshot that can't be installed.
         let committed = self.inner.raft.metrics().borrow_watched().local_committed;
         check_snapshot(&vote, &meta, committed)?;
         let snapshot = Snapshot { meta, snapshot: dir };
-        let answer = self
-            .inner
-            .raft
-            .install_full_snapshot(vote, snapshot)
-            .await
-            .map_err(|error| Refusal::Stopped(error.to_string()))?;
+        let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         Ok(answer.encode(encoding))
     }
 

@@ -65,17 +65,10 @@ pub struct Received {
     pub dir: SnapshotDir,
 }
 
-/// The sender's announcement, told before any file is written.
-#[derive(Debug, Clone)]
-pub struct Announced {
-    /// The sender's vote.
-    pub vote: Vote,
-}
-
 /// Reads the stream's pieces from `pieces` until the end frame and writes the
 /// files into a new folder under `snapshots`. Blocks its thread while it writes.
 ///
-/// The announcement goes to `announced` first; when its receiver drops it
+/// The sender's vote goes to `announced` first; when its receiver drops it
 /// without asking to go on (sends nothing on `go_on`), nothing is written.
 ///
 /// # Errors
@@ -85,7 +78,7 @@ pub async fn receive(
     encoding: Encoding,
     snapshots: &Path,
     name: &str,
-    announced: oneshot::Sender<Announced>,
+    announced: oneshot::Sender<Vote>,
     go_on: oneshot::Receiver<()>,
 ) -> Result<Received, ReceiveError> {
     let mut frames = Frames { pieces, decoder: FrameDecoder::new(encoding) };
@@ -94,7 +87,7 @@ pub async fn receive(
     let SnapshotFrame::Begin { vote, meta, files } = begin else {
         return Err(invalid("it does not start with the begin frame"));
     };
-    if announced.send(Announced { vote }).is_err() || go_on.await.is_err() {
+    if announced.send(vote).is_err() || go_on.await.is_err() {
         return Err(invalid("it is not wanted any more"));
     }
     check_names(&files)?;

@@ -34,9 +34,7 @@ use super::append_stream::to_rpc_error;
 use super::inbound::Refusal;
 use super::traffic::Exchange;
 use super::transport::{PeerBody, Purpose, Transport};
-use super::wire::{
-    BINARY_STREAM, Encoding, JSON_STREAM, Message as _, SnapshotFile, SnapshotFrame, encode_frame,
-};
+use super::wire::{Encoding, Message as _, SnapshotFile, SnapshotFrame, encode_frame};
 use crate::config::Config;
 use crate::error::StorageError;
 use crate::mutants::Mutant;
@@ -69,9 +67,7 @@ impl Pace {
     pub fn of(config: &Config) -> Self {
         Self { bytes_per_second: config.raft.snapshot_rate_bytes_per_second.map_or(0, NonZero::get) }
     }
-}
 
-impl Pace {
     /// How long to wait so that `sent` bytes since `started` keep the pace.
     fn pause(self, sent: u64, started: Instant) -> Duration {
         if self.bytes_per_second == 0 {
@@ -118,12 +114,9 @@ pub async fn send(
         job.run().await.inspect_err(|error| own.note_damage(error))
     });
     let body: PeerBody = StreamBody::new(ReceiverStream::new(receiver)).boxed_unsync();
-    let content_type = match encoding {
-        Encoding::Binary => BINARY_STREAM,
-        Encoding::Json => JSON_STREAM,
-    };
     let exchange = async {
-        let opening = transport.open(Purpose::Snapshot, target, addr, "/snapshot", content_type, body);
+        let opening =
+            transport.open(Purpose::Snapshot, target, addr, "/snapshot", encoding.stream_type(), body);
         let response = match opening.await {
             Ok(response) => response,
             Err(error) => {

@@ -14,15 +14,14 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
+use serde::Serialize;
 use tokio::time::Instant;
 
 pub use super::carrier::AnswerBody;
 use super::carrier::Carrier;
 use super::contacts::Contacts;
 use super::traffic::{Exchange, PeerFigures, Traffic};
-use super::wire::{
-    BINARY, Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES,
-};
+use super::wire::{Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES};
 use crate::NodeId;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
@@ -144,18 +143,10 @@ struct Inner {
 }
 
 impl Transport {
-    /// A transport that speaks for the node that owns `data`.
+    /// A transport that speaks for the node that owns `data`, over connections of `carrier`.
     ///
     /// # Errors
     /// When the secret can't stand in an HTTP header.
-    pub fn new(data: Arc<DataDir>, secret: Option<&str>, encoding: Encoding) -> Result<Self, String> {
-        Self::over(Carrier::default(), data, secret, encoding)
-    }
-
-    /// [`Self::new`] over connections of `carrier`.
-    ///
-    /// # Errors
-    /// As [`Self::new`].
     pub fn over(
         carrier: Carrier,
         data: Arc<DataDir>,
@@ -325,7 +316,24 @@ impl Transport {
         Err(CallError::Refused { target, addr: addr.to_owned(), status, code, message })
     }
 
-    /// Sends one message and reads the whole answer, both within `deadline`.
+    /// Sends `request` as JSON and reads the whole answer, both within `deadline`.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn ask(
+        &self,
+        purpose: Purpose,
+        target: NodeId,
+        addr: &str,
+        path: &str,
+        request: &impl Serialize,
+        deadline: Duration,
+    ) -> Result<Bytes, CallError> {
+        let body = serde_json::to_vec(request).expect("peer messages have a JSON form");
+        self.call_as(purpose, target, addr, path, JSON, body.into(), deadline).await
+    }
+
+    /// Like [`Self::ask`] for a message of Raft that is in [`Self::encoding`] already.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -338,8 +346,7 @@ impl Transport {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
-        let content_type = content_type(self.inner.encoding);
-        self.call_as(purpose, target, addr, path, content_type, body, deadline).await
+        self.call_as(purpose, target, addr, path, self.encoding().content_type(), body, deadline).await
     }
 
     /// Like [`Self::call`] with a content type of its own.
@@ -394,12 +401,4 @@ fn words_of(body: &[u8]) -> (Option<String>, String) {
     let word = |path| Some(parsed.as_ref()?.pointer(path)?.as_str()?.to_owned());
     let message = word("/error/message").unwrap_or_else(|| String::from_utf8_lossy(body).into_owned());
     (word("/error/code"), message)
-}
-
-/// The `Content-Type` of one message in `encoding`.
-pub fn content_type(encoding: Encoding) -> &'static str {
-    match encoding {
-        Encoding::Binary => BINARY,
-        Encoding::Json => JSON,
-    }
 }

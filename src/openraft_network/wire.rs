@@ -5,8 +5,6 @@
 //! among themselves. Sender and receiver stand in HTTP headers, which are the same for both and for
 //! streams.
 
-use std::fmt;
-
 use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
@@ -56,6 +54,18 @@ pub enum Encoding {
     Binary,
     /// Openraft's JSON, readable.
     Json,
+}
+
+impl Encoding {
+    /// The `Content-Type` of one message.
+    pub fn content_type(self) -> &'static str {
+        if self == Self::Binary { BINARY } else { JSON }
+    }
+
+    /// The `Content-Type` of a stream of them.
+    pub fn stream_type(self) -> &'static str {
+        if self == Self::Binary { BINARY_STREAM } else { JSON_STREAM }
+    }
 }
 
 /// A message that could not be understood.
@@ -397,15 +407,6 @@ impl FrameDecoder {
         self.searched = 0;
         self.buffer.advance(1);
         M::decode(Encoding::Json, line).map(Some)
-    }
-}
-
-impl fmt::Display for Encoding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Binary => "binary",
-            Self::Json => "json",
-        })
     }
 }
 

@@ -73,7 +73,7 @@ fn message<M: Message>(encoding: Encoding, input: Bytes) -> Option<M> {
     let binary = message.encode(Encoding::Binary);
     for encoding in [Encoding::Binary, Encoding::Json] {
         let again = M::decode(encoding, message.encode(encoding)).expect("what was encoded decodes");
-        assert_eq!(again.encode(Encoding::Binary), binary, "by way of {encoding}");
+        assert_eq!(again.encode(Encoding::Binary), binary, "by way of {encoding:?}");
     }
     Some(message)
 }

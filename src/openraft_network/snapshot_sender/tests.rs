@@ -247,7 +247,7 @@ fn every_damaged_announcement_is_refused() {
                 continue;
             }
             pieces[0] = damaged.into();
-            assert!(received(pieces, encoding, snapshots.path()).is_err(), "{encoding}, byte {place}");
+            assert!(received(pieces, encoding, snapshots.path()).is_err(), "{encoding:?}, byte {place}");
             assert!(is_empty(snapshots.path()));
         }
     }
@@ -478,7 +478,7 @@ fn nothing_is_written_until_someone_wants_it() {
         let receiving = std::thread::Builder::new()
             .spawn(move || block_on(receive(receiver, Encoding::Binary, &path, "sample", announced, gone_on)))
             .unwrap();
-        assert_eq!(announcement.blocking_recv().unwrap().vote, vote());
+        assert_eq!(announcement.blocking_recv().unwrap(), vote());
         std::thread::sleep(Duration::from_millis(30));
         assert!(is_empty(snapshots.path()));
         if is_wanted {

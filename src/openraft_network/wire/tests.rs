@@ -38,10 +38,10 @@ fn entries() -> impl Strategy<Value = Entry> {
     (log_ids(), payload).prop_map(|(log_id, payload)| Entry { log_id, payload })
 }
 
-fn round_trip<M: Message + PartialEq + fmt::Debug>(message: &M) {
+fn round_trip<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
     for encoding in [Encoding::Binary, Encoding::Json] {
         let decoded = M::decode(encoding, message.encode(encoding)).unwrap();
-        assert_eq!(&decoded, message, "{encoding}");
+        assert_eq!(&decoded, message, "{encoding:?}");
     }
 }
 

@@ -22,7 +22,6 @@ use crate::deadline::Deadline;
 use crate::edge::inflight::Holder;
 use crate::openraft_network::forward::{Fingerprint, ManageRequest, ManageResponse};
 use crate::openraft_network::transport::Purpose;
-use crate::openraft_network::wire::JSON;
 use crate::store::roster::Roster;
 
 /// How long a member may take to say what its data is.
@@ -100,9 +99,8 @@ impl Integrity {
         if id == self.node.id() {
             return Some(self.fingerprint(at).await);
         }
-        let body = serde_json::to_vec(&ManageRequest::Fingerprint { at }).ok()?.into();
-        let transport = &self.node.transport;
-        let asking = transport.call_as(Purpose::Forward, id, addr, "/manage", JSON, body, PATIENCE);
+        let request = ManageRequest::Fingerprint { at };
+        let asking = self.node.transport.ask(Purpose::Forward, id, addr, "/manage", &request, PATIENCE);
         match serde_json::from_slice(&asking.await.ok()?) {
             Ok(ManageResponse::Fingerprint(fingerprint)) => Some(fingerprint),
             Ok(_) | Err(_) => None,

@@ -326,7 +326,13 @@ mod tests {
             // No state says that anybody may speak.
             (None, &mine, None, false),
         ] {
-            let transport = Transport::new(Arc::clone(&data), secret, Encoding::Binary).unwrap();
+            let transport = Transport::over(
+                crate::openraft_network::Carrier::default(),
+                Arc::clone(&data),
+                secret,
+                Encoding::Binary,
+            )
+            .unwrap();
             let waiting = Waiting::new(Arc::clone(&data), transport, secret);
             let call = Call { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), bearer };
             assert_eq!(waiting.refuse(Some(call)).0, Refusal::DAMAGED_LOG);

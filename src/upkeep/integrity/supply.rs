@@ -13,10 +13,8 @@ use openraft::storage::Snapshot;
 use super::Integrity;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
-use crate::openraft_network::snapshot_sender;
-use crate::openraft_network::snapshot_sender::Pace;
+use crate::openraft_network::snapshot_sender::{self, Pace};
 use crate::openraft_network::transport::Purpose;
-use crate::openraft_network::wire::JSON;
 use crate::store::roster::Roster;
 use crate::{NodeId, tasks};
 
@@ -42,24 +40,15 @@ impl Integrity {
         let mut members = roster.members_besides(self.node.id());
         // The leader has other things to do.
         members.sort_by_key(|(id, _)| Some(*id) == leader);
-        let body = serde_json::to_vec(&ManageRequest::SendState { to: self.node.id(), past });
-        let body = bytes::Bytes::from(body.map_err(|error| error.to_string())?);
+        let request = ManageRequest::SendState { to: self.node.id(), past };
         if members.is_empty() {
             return Err("its log does not lead to that state any more".to_owned());
         }
         let mut refusals = Vec::new();
         for (id, addr) in members {
             let kept = self.node.store.await_state();
-            let asking = self.node.transport.call_as(
-                Purpose::Forward,
-                id,
-                &addr,
-                "/manage",
-                JSON,
-                body.clone(),
-                LONGEST,
-            );
-            let answer = asking.await;
+            let answer =
+                self.node.transport.ask(Purpose::Forward, id, &addr, "/manage", &request, LONGEST).await;
             if let Some(name) = kept.take() {
                 tracing::info!(from = id, snapshot = name, "a sound state was sent to this node");
                 return Ok(name);
