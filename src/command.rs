@@ -451,8 +451,9 @@ fn read_head(r: &mut Reader) -> Result<Head, DecodeError> {
 }
 
 /// An encoded [`Command`], or several that share a log entry (`command/entry.rs`): what Openraft
-/// carries as application data.
-#[derive(Clone, PartialEq, Eq)]
+/// carries as application data. It shows its size only: keys and values are the user's and stay out of logs.
+#[derive(Clone, PartialEq, Eq, derive_more::Display)]
+#[display("command of {} bytes", _0.len())]
 pub struct Proposal(Bytes);
 
 impl Proposal {
@@ -568,13 +569,6 @@ impl Encode for Proposal {
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-impl fmt::Display for Proposal {
-    /// Names the size only: keys and values are the user's and stay out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "command of {} bytes", self.0.len())
     }
 }
 

@@ -3,8 +3,6 @@
 //! It knows nodes by number and address, and commands and outcomes only as what
 //! enters the log and what comes out of it.
 
-use std::fmt;
-
 use openraft::alias;
 use serde::{Deserialize, Serialize};
 
@@ -14,16 +12,11 @@ use crate::{command, tasks};
 pub type NodeId = u64;
 
 /// Where a node can be reached by its peers.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, derive_more::Display)]
+#[display("{addr}")]
 pub struct Member {
     /// `host:port` of the peer endpoint.
     pub addr: String,
-}
-
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.addr)
-    }
 }
 
 openraft::declare_raft_types!(

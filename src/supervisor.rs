@@ -7,7 +7,6 @@
 
 use std::env;
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -21,26 +20,19 @@ const PAUSE: Duration = Duration::from_secs(10);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Something to tell the supervisor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum News<'a> {
     /// The node starts or stops, and needs more time for that than its supervisor may have planned.
+    // Several pauses, for a busy machine may hold the next sign of life up.
+    #[display("EXTEND_TIMEOUT_USEC={}\nWATCHDOG=1", (6 * PAUSE).as_micros())]
     Busy,
     /// The node has started and lives, and this is how it is. Repeated, as news may get lost.
+    // Each line is a statement of its own.
+    #[display("READY=1\nWATCHDOG=1\nSTATUS={}", _0.replace('\n', " "))]
     Up(&'a str),
     /// The node ends because it was told to.
+    #[display("STOPPING=1\nSTATUS=stopping")]
     Stopping,
-}
-
-impl fmt::Display for News<'_> {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            // Several pauses, for a busy machine may hold the next sign of life up.
-            Self::Busy => write!(out, "EXTEND_TIMEOUT_USEC={}\nWATCHDOG=1", (6 * PAUSE).as_micros()),
-            // Each line is a statement of its own.
-            Self::Up(how) => write!(out, "READY=1\nWATCHDOG=1\nSTATUS={}", how.replace('\n', " ")),
-            Self::Stopping => out.write_str("STOPPING=1\nSTATUS=stopping"),
-        }
-    }
 }
 
 /// Whether there is one that wants to be told anything.

@@ -2,23 +2,26 @@
 //! to be wrong with itself, until it is disarmed. What they forbid is said where
 //! commands are applied.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 
-/// What is wrong.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The kind of an alarm. It is shown by the name that operators know from etcd.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
     /// Somebody says that there is no room for more, until somebody says otherwise.
+    #[display("NOSPACE")]
     NoSpace,
     /// A member's disk is nearly full. It forbids what [`Self::NoSpace`] does, and goes
     /// by the same name; but members raise and disarm it by themselves, and so never
     /// take back what somebody else has said.
+    #[display("NOSPACE")]
     LowDisk,
     /// The data may be damaged.
+    #[display("CORRUPT")]
     Corrupt,
 }
 
@@ -43,27 +46,12 @@ impl AlarmKind {
     }
 }
 
-impl fmt::Display for AlarmKind {
-    /// The name that operators know from etcd.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoSpace | Self::LowDisk => "NOSPACE",
-            Self::Corrupt => "CORRUPT",
-        })
-    }
-}
-
 /// An alarm of one member. They sort by kind, and then by member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{kind} on member {member}")]
 pub struct Alarm {
     /// What is wrong.
     pub kind: AlarmKind,
     /// With whom. Any number; zero, which no member has, is one of its own.
     pub member: u64,
-}
-
-impl fmt::Display for Alarm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on member {}", self.kind, self.member)
-    }
 }

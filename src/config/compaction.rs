@@ -1,8 +1,6 @@
 //! The history that stays when a cluster compacts by itself, as etcd's options of these names say.
 
-use std::convert::Infallible;
 use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use serde::de::{self, Deserializer, Visitor};
@@ -65,17 +63,9 @@ pub enum CompactionMode {
 }
 
 /// The retention as it was written; the mode says how it is read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, derive_more::From)]
 #[serde(transparent)]
 pub struct CompactionRetention(String);
-
-impl FromStr for CompactionRetention {
-    type Err = Infallible;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(Self(text.to_owned()))
-    }
-}
 
 impl<'de> Deserialize<'de> for CompactionRetention {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -436,7 +436,7 @@ pub enum LogFormat {
 }
 
 /// A secret that no log line, error or printed configuration shows.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize, derive_more::From)]
 #[serde(transparent)]
 pub struct Secret(String);
 
@@ -447,20 +447,6 @@ impl Secret {
     /// The secret itself; the caller keeps it out of whatever is shown.
     pub fn expose(&self) -> &str {
         &self.0
-    }
-}
-
-impl From<String> for Secret {
-    fn from(secret: String) -> Self {
-        Self(secret)
-    }
-}
-
-impl FromStr for Secret {
-    type Err = std::convert::Infallible;
-
-    fn from_str(secret: &str) -> Result<Self, Self::Err> {
-        Ok(Self(secret.to_owned()))
     }
 }
 

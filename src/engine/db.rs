@@ -1,7 +1,6 @@
 //! One database: open, read, write, flush, checkpoint.
 
 use std::ffi::CStr;
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,15 +55,9 @@ pub struct Db {
 
 /// Bytes that are read where `RocksDB` holds them, without a copy. Short-lived: it
 /// keeps a cached block from being evicted.
+#[derive(derive_more::Deref)]
+#[deref(forward)]
 pub struct Pinned<'a>(DBPinnableSlice<'a>);
-
-impl Deref for Pinned<'_> {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
 
 /// The memory that a database takes, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

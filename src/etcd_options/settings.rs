@@ -405,7 +405,7 @@ fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String
         let is_number = values.text("auto-compaction-mode") == Some("revision");
         let mode = if is_number { CompactionMode::Revision } else { CompactionMode::Periodic };
         options.auto_compaction_mode = Some(mode);
-        options.auto_compaction_retention = retention.parse().ok();
+        options.auto_compaction_retention = Some(retention.to_owned().into());
     }
     options.auth_token = values.text("auth-token").map(str::to_owned);
     options.auth_token_ttl = values.number("auth-token-ttl");

@@ -1,6 +1,5 @@
 //! States out of an archive, and what to say if it does not have the moment.
 
-use std::fmt;
 use std::fs;
 use std::path::Path;
 
@@ -19,6 +18,8 @@ use crate::store::data_dir::create_dir;
 use crate::store::replay::{self, Object, ReplayError, Replayed, Until};
 
 /// The archive of one cluster, and the moment that is wanted of it.
+#[derive(derive_more::Display)]
+#[display("{location}: cluster {}", archive.cluster_id())]
 pub(super) struct Archived {
     archive: Archive,
     location: String,
@@ -98,12 +99,6 @@ impl Archived {
             .map_err(|error| StorageError::file("removing the folder", place, &error))?;
         create_dir(place)?;
         self.runtime.block_on(replay::keys_changed_since(&self.archive, revision, place, &OPTIONS))
-    }
-}
-
-impl fmt::Display for Archived {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: cluster {}", self.location, self.archive.cluster_id())
     }
 }
 

@@ -1,6 +1,5 @@
 //! The source of a state: a backup, a snapshot of etcd, or an archive, each at a moment of its own.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedI64ValueParser;
@@ -113,10 +112,13 @@ impl SourceArgs {
 }
 
 /// A source that was looked at.
+#[derive(derive_more::Display)]
 pub(super) enum Source {
     /// A backup that has the wanted revision.
+    #[display("{}", file.display())]
     Backup { file: PathBuf, header: Header, to_revision: Option<i64> },
     /// A file that may be a snapshot of etcd.
+    #[display("{}", file.display())]
     Etcd { file: PathBuf, to_revision: Option<i64>, skip_hash_check: bool, keeps_history: bool },
     /// An archive.
     Archive(Archived),
@@ -257,15 +259,6 @@ impl Source {
                 Err(unusable(message).hint("take another backup"))
             }
             Origin::Backup(_) | Origin::Etcd(_) | Origin::Archive(_) => Ok(()),
-        }
-    }
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Backup { file, .. } | Self::Etcd { file, .. } => write!(f, "{}", file.display()),
-            Self::Archive(archived) => write!(f, "{archived}"),
         }
     }
 }

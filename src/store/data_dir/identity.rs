@@ -18,14 +18,9 @@ use crate::{LogId, NodeId};
 pub(super) const FORMER_IDENTITY: &str = "IDENTITY.old";
 
 /// Identifies a cluster: a random number that its first node draws at `init`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{_0:016x}")]
 pub struct ClusterId(pub u64);
-
-impl std::fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 impl ClusterId {
     /// An id that no other cluster has.
@@ -95,7 +90,10 @@ impl Identity {
 }
 
 /// A place in the log of a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("entry {index} of term {term}")]
 pub struct LogPosition {
     /// The term of the leader that wrote there.
     pub term: u64,
@@ -106,12 +104,6 @@ pub struct LogPosition {
 impl From<LogId> for LogPosition {
     fn from(log_id: LogId) -> Self {
         Self { term: log_id.committed_leader_id().term, index: log_id.index }
-    }
-}
-
-impl std::fmt::Display for LogPosition {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "entry {} of term {}", self.index, self.term)
     }
 }
 
