@@ -106,20 +106,8 @@ pub enum StartError {
 impl StartError {
     /// The damage in the data folder that has ended the start, if that is why.
     pub fn damage(&self) -> Option<&StorageError> {
-        match self {
-            Self::Storage(error) | Self::DataDir(DataDirError::Storage(error)) => {
-                Some(error).filter(|error| error.is_damage())
-            }
-            Self::DataDir(_)
-            | Self::Listen { .. }
-            | Self::OpenFiles { .. }
-            | Self::Config(_)
-            | Self::OldRelease { .. }
-            | Self::Raft(_)
-            | Self::Rebuilds(_)
-            | Self::LostState(_)
-            | Self::System(_) => None,
-        }
+        let (Self::Storage(error) | Self::DataDir(DataDirError::Storage(error))) = self else { return None };
+        Some(error).filter(|error| error.is_damage())
     }
 }
 

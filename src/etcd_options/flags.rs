@@ -212,12 +212,8 @@ impl Flag {
                 let urls = parse_urls(value).map_err(|refusal: Refusal| refusal.message)?;
                 return Ok(urls.iter().map(Url::text).collect::<Vec<_>>().join(","));
             }
-            Kind::Choice(choices) => {
-                if !choices.contains(&value) {
-                    return Err(format!("must be one of {}", choices.join(", ")));
-                }
-                true
-            }
+            Kind::Choice(choices) if choices.contains(&value) => true,
+            Kind::Choice(choices) => return Err(format!("must be one of {}", choices.join(", "))),
             Kind::Gates => return gates(value).map(|()| value.to_owned()),
         };
         if is_right { Ok(value.to_owned()) } else { Err(fault()) }

@@ -72,10 +72,7 @@ pub fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     own: &ServeArgs,
 ) -> Result<Told, Refusal> {
-    let mut given = match parse(arguments)? {
-        Parsed::Given(given) => given,
-        Parsed::Help => return Ok(Told::Print(help())),
-    };
+    let Some(mut given) = parse(arguments)? else { return Ok(Told::Print(help())) };
     if given.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
         return Ok(Told::Print(format!("etcd Version: {LEVEL}\nKvorum Version: {version}\n")));
@@ -100,13 +97,8 @@ pub fn read(
     settings::launch(&given, own, notes).map(|launch| Told::Run(Box::new(launch)))
 }
 
-enum Parsed {
-    Given(Given),
-    Help,
-}
-
-/// Reads the command line.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Refusal> {
+/// Reads the command line; `None` if it asks for help.
+fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<Given>, Refusal> {
     let mut given = Given::new();
     let mut arguments = arguments.into_iter().map(|argument| argument.to_string_lossy().into_owned());
     while let Some(argument) = arguments.next() {
@@ -130,7 +122,7 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Refusa
         };
         let Some(flag) = flags::find(name) else {
             if matches!(name, "help" | "h") {
-                return Ok(Parsed::Help);
+                return Ok(None);
             }
             return Err(with_usage(&format!("flag provided but not defined: -{name}")));
         };
@@ -143,13 +135,13 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Parsed, Refusa
             }
         };
         let read = flag.read(&value).map_err(|fault| {
-            let kind = if flag.kind == Kind::Switch { "boolean value" } else { "value" };
-            let place = if flag.kind == Kind::Switch { "" } else { "flag " };
+            let (kind, place) =
+                if flag.kind == Kind::Switch { ("boolean value", "") } else { ("value", "flag ") };
             with_usage(&format!("invalid {kind} {value:?} for {place}-{name}: {fault}"))
         })?;
         given.insert(flag.name, read);
     }
-    Ok(Parsed::Given(given))
+    Ok(Some(given))
 }
 
 fn stray(argument: &str) -> Refusal {
@@ -219,26 +211,18 @@ fn settle(given: Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
                     settled.insert(*present, value);
                 }
             }
-            Fate::Needless | Fate::Renamed(_) => {}
-            Fate::Told(why) => {
-                if !value.is_empty() {
-                    notes.push(format!("--{name} has no effect: {why}"));
-                }
+            Fate::ToldUnless(usual, why) if value != usual => {
+                notes.push(format!("--{name}={value} has no effect: {why}"));
             }
-            Fate::ToldUnless(usual, why) => {
-                if value != usual {
-                    notes.push(format!("--{name}={value} has no effect: {why}"));
-                }
-            }
+            Fate::Needless | Fate::Renamed(_) | Fate::ToldUnless(..) => {}
+            Fate::Told(_) | Fate::Refused(_) | Fate::Gone(..) if value.is_empty() => {}
+            Fate::Told(why) => notes.push(format!("--{name} has no effect: {why}")),
             Fate::Refused(why) => {
-                if !value.is_empty() {
-                    return Err(Refusal::failure(format!("--{name}={value} can't be followed: {why}")));
-                }
+                return Err(Refusal::failure(format!("--{name}={value} can't be followed: {why}")));
             }
-            Fate::Gone(harmless, why) => {
-                if !value.is_empty() && value != harmless {
-                    return Err(with_usage(&format!("flag provided but not supported: -{name}: {why}")));
-                }
+            Fate::Gone(harmless, _) if value == harmless => {}
+            Fate::Gone(_, why) => {
+                return Err(with_usage(&format!("flag provided but not supported: -{name}: {why}")));
             }
         }
     }

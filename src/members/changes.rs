@@ -136,19 +136,12 @@ impl Members {
         loop {
             let begun = Instant::now();
             let leader = view.borrow_and_update().leader_addr();
-            let error = match leader {
-                Some((id, _)) if id == self.node.id() => {
-                    match self.manage_here(request.clone(), patience).await {
-                        Ok(response) => return Ok(response),
-                        Err(error) => error,
-                    }
-                }
-                Some((id, addr)) => match self.manage_there(&request, id, &addr).await {
-                    Ok(response) => return Ok(response),
-                    Err(error) => error,
-                },
-                None => Error::unavailable(format!("node {} knows no leader", self.node.id())),
+            let answer = match leader {
+                Some((id, _)) if id == self.node.id() => self.manage_here(request.clone(), patience).await,
+                Some((id, addr)) => self.manage_there(&request, id, &addr).await,
+                None => Err(Error::unavailable(format!("node {} knows no leader", self.node.id()))),
             };
+            let Err(error) = answer else { return answer };
             if may_be_done && says_done(&request, &error) {
                 return Ok(ManageResponse::Done);
             }
@@ -237,15 +230,11 @@ impl Members {
         to: Option<NodeId>,
         patience: Duration,
     ) -> Result<NodeId, Error> {
-        match self.manage(ManageRequest::TransferLeader { to }, patience).await? {
-            ManageResponse::Leader(id) => Ok(id),
-            other @ (ManageResponse::Done
-            | ManageResponse::Replication { .. }
-            | ManageResponse::Fingerprint(_)
-            | ManageResponse::Failed(_)) => {
-                Err(Error::Internal { node: self.node.id(), reason: format!("unexpected answer {other:?}") })
-            }
-        }
+        let answer = self.manage(ManageRequest::TransferLeader { to }, patience).await?;
+        let ManageResponse::Leader(id) = answer else {
+            return Err(self.node.internal(format!("unexpected answer {answer:?}")));
+        };
+        Ok(id)
     }
 
     /// The leader's last index and each member's matching one, if a leader tells.
@@ -267,16 +256,9 @@ impl Members {
 
 /// Tells whether a request that was perhaps carried out before fails because it was.
 fn says_done(request: &ManageRequest, error: &Error) -> bool {
-    match request {
-        ManageRequest::Promote { .. } => matches!(error, Error::Invalid(_)),
-        ManageRequest::RemoveMember { .. } => matches!(error, Error::NotFound(_)),
-        ManageRequest::AddLearner { .. }
-        | ManageRequest::TakeIn { .. }
-        | ManageRequest::ChangeMembership { .. }
-        | ManageRequest::TransferLeader { .. }
-        | ManageRequest::Replication
-        | ManageRequest::SeekVote { .. }
-        | ManageRequest::Fingerprint { .. }
-        | ManageRequest::SendState { .. } => false,
-    }
+    matches!(
+        (request, error),
+        (ManageRequest::Promote { .. }, Error::Invalid(_))
+            | (ManageRequest::RemoveMember { .. }, Error::NotFound(_))
+    )
 }

@@ -138,12 +138,8 @@ impl Members {
         let founding = &self.founding;
         let begun = self.node.data.belonging().map(|it| it.cluster_id).or(founding.get().copied());
         let members = self.check_first_members(members, begun).await?;
-        let cluster_id = if let Some(cluster_id) = begun {
-            cluster_id
-        } else {
-            let drawn = ClusterId::random();
-            drawn.map_err(|error| Error::Internal { node: mine, reason: error.to_string() })?
-        };
+        let cluster_id =
+            begun.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
         let cluster_id = *founding.get_or_init(|| cluster_id);
         // In the order of their ids: of two attempts at once, one comes first to the first
         // node, and the other ends there.
@@ -151,8 +147,7 @@ impl Members {
             if *id == mine {
                 self.node.data.found(cluster_id).map_err(|error| {
                     let is_founded = matches!(error, DataDirError::OtherCluster { .. });
-                    let internal = || Error::Internal { node: mine, reason: error.to_string() };
-                    if is_founded { already() } else { internal() }
+                    if is_founded { already() } else { self.node.internal(error) }
                 })?;
             } else {
                 let known = self.probe(*id, &member.addr).await.map_err(|error| unreachable(*id, &error))?;
@@ -165,9 +160,7 @@ impl Members {
             Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
                 return Err(Error::Invalid(error.to_string()));
             }
-            Err(RaftError::Fatal(fatal)) => {
-                return Err(Error::Internal { node: mine, reason: fatal.to_string() });
-            }
+            Err(RaftError::Fatal(fatal)) => return Err(self.node.internal(fatal)),
         }
         tracing::info!(%cluster_id, "initialized a new cluster");
         // So that the next call finds a leader, and a majority knows who the members are: the

@@ -91,26 +91,18 @@ impl Members {
         addr: &str,
         introduction: &Introduction,
     ) -> Result<(), Error> {
-        let ours = self.node.data.belonging().map(|it| it.cluster_id.to_string());
-        match &introduction.cluster_id {
-            Some(theirs) if Some(theirs) != ours.as_ref() => Err(Error::Conflict {
-                code: "wrong_node",
-                message: format!(
-                    "node {id} at {addr} belongs to another cluster ({theirs}); start it with an empty data folder"
-                ),
-            }),
-            Some(_) | None if introduction.feature_level < self.node.feature_level() => {
-                Err(Error::Conflict {
-                    code: "wrong_node",
-                    message: format!(
-                        "node {id} at {addr} runs a release that understands feature level {}, and this cluster uses {}; start it with the release of the others",
-                        introduction.feature_level,
-                        self.node.feature_level()
-                    ),
-                })
+        let (ours, level) = (self.node.cluster_id(), self.node.feature_level());
+        let Introduction { cluster_id, feature_level, .. } = introduction;
+        let obstacle = match cluster_id {
+            Some(theirs) if *cluster_id != ours => {
+                format!("belongs to another cluster ({theirs}); start it with an empty data folder")
             }
-            Some(_) | None => Ok(()),
-        }
+            _ if *feature_level < level => format!(
+                "runs a release that understands feature level {feature_level}, and this cluster uses {level}; start it with the release of the others"
+            ),
+            _ => return Ok(()),
+        };
+        Err(Error::Conflict { code: "wrong_node", message: format!("node {id} at {addr} {obstacle}") })
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {

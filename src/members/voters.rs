@@ -191,14 +191,13 @@ impl Members {
                     "{what} did not commit within {CHANGE_TIMEOUT:?}; it goes on and may still do so, see GET /v1/members"
                 )));
             };
-            let internal = |reason: String| Error::Internal { node: self.node.id(), reason };
-            match ended.map_err(|error| internal(error.to_string()))? {
+            match ended.map_err(|error| self.node.internal(error))? {
                 Ok(_) => return Ok(()),
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
                 ))) if Instant::now() < settled_by => tokio::time::sleep(POLL).await,
                 Err(RaftError::APIError(error)) => return Err(self.change_error(error)),
-                Err(RaftError::Fatal(fatal)) => return Err(internal(fatal.to_string())),
+                Err(RaftError::Fatal(fatal)) => return Err(self.node.internal(fatal)),
             }
         }
     }

@@ -133,7 +133,6 @@ impl Upkeep {
     /// [`Error::Conflict`] when there is nothing to put into one.
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotInfo, Error> {
         let node = self.node.id();
-        let internal = |reason: String| Error::Internal { node, reason };
         let Some(applied) = self.node.store.applied_log_id() else {
             return Err(Error::Conflict {
                 code: "conflict",
@@ -146,7 +145,7 @@ impl Upkeep {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
         loop {
             // Asked for again and again: it is put off while a snapshot is being sent.
-            trigger.snapshot().await.map_err(|fatal| internal(fatal.to_string()))?;
+            trigger.snapshot().await.map_err(|fatal| self.node.internal(fatal))?;
             let soon = (Instant::now() + SNAPSHOT_RETRY).min(deadline);
             if self.wait_metrics(soon, |metrics| metrics.snapshot >= Some(applied)).await {
                 break;
@@ -158,12 +157,12 @@ impl Upkeep {
             }
         }
         let Some((meta, snapshot_id)) = self.node.store.snapshots().current() else {
-            return Err(internal("the snapshot that was just built is gone".to_owned()));
+            return Err(self.node.internal("the snapshot that was just built is gone"));
         };
         let log_id = meta.last_log_id.unwrap_or(applied);
         let upto = self.purgeable(log_id.index, log_id.index, &self.holdings(0));
         if upto > 0 {
-            trigger.purge_log(upto).await.map_err(|fatal| internal(fatal.to_string()))?;
+            trigger.purge_log(upto).await.map_err(|fatal| self.node.internal(fatal))?;
             // Purging lags behind while entries are on their way to a follower; the
             // snapshot is there all the same.
             let soon = Instant::now() + Duration::from_secs(1);
@@ -183,15 +182,10 @@ impl Upkeep {
         condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool,
     ) -> bool {
         let mut metrics = self.node.raft.metrics();
-        loop {
-            if condition(&metrics.borrow_watched()) {
-                return true;
-            }
-            match tokio::time::timeout_at(deadline, metrics.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return false,
-            }
+        while !condition(&metrics.borrow_watched()) {
+            let Ok(Ok(())) = tokio::time::timeout_at(deadline, metrics.changed()).await else { return false };
         }
+        true
     }
 
     /// True if the log must stay as it is, for the state may have to be made of it anew.
