@@ -302,12 +302,7 @@ async fn start_again(config: &Config, signals: StopSignals) -> ! {
     let name = arguments.next();
     let error = match std::env::current_exe() {
         Ok(program) => {
-            let mut command = process::Command::new(program);
-            command.args(arguments);
-            if let Some(name) = name {
-                command.arg0(name);
-            }
-            command.exec()
+            process::Command::new(&program).arg0(name.unwrap_or(program.into())).args(arguments).exec()
         }
         Err(error) => error,
     };

@@ -238,22 +238,6 @@ impl Db {
             .map_err(|error| self.poisoned_by("writing a batch", &error))
     }
 
-    /// Gives files that hold nothing but keys from `start` to `end`, both included,
-    /// back to the disk at once. Follows a `delete_range` of the same keys, which
-    /// removes the rest. It happens at once, whatever a crash makes of batches that
-    /// are not on disk yet.
-    pub fn delete_files_in_range(
-        &self,
-        family: Family<'_>,
-        start: &[u8],
-        end: &[u8],
-    ) -> Result<(), StorageError> {
-        self.refuse_poisoned()?;
-        self.inner
-            .delete_file_in_range_cf(&family.0, start, end)
-            .map_err(|error| self.poisoned_by("deleting files", &error))
-    }
-
     /// Writes all that is in memory to synced files, every family at the same
     /// batch, and waits for it.
     ///
@@ -360,11 +344,6 @@ impl Db {
     /// database whose folder goes then.
     pub fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Release);
-    }
-
-    /// True if it was opened for reading only.
-    pub fn is_read_only(&self) -> bool {
-        self.is_read_only
     }
 
     /// Why nothing more is written, if so.

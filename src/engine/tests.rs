@@ -143,7 +143,6 @@ fn a_purged_prefix_is_gone_and_the_rest_stays() {
     let mut batch = Batch::new();
     batch.delete_range(db.family("log"), &start, &end);
     db.write_synced(batch).unwrap();
-    db.delete_files_in_range(db.family("log"), &start, &end).unwrap();
     assert_eq!(indexes(&db, Scan::default()), (900..1000).collect::<Vec<_>>());
 }
 

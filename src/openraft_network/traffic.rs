@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 use crate::NodeId;
-use crate::metrics::{Buckets, Histogram};
+use crate::metrics::{Buckets, Counter, Histogram};
 
 /// Peers that are counted apart. Ids come from the network, and further ones count as 0.
 const MAX_PEERS: usize = 64;
@@ -15,26 +14,26 @@ const MAX_PEERS: usize = 64;
 /// The traffic between this node and one peer.
 #[derive(Debug, Default)]
 pub struct Exchange {
-    sent: AtomicU64,
-    received: AtomicU64,
-    failures: AtomicU64,
+    sent: Counter,
+    received: Counter,
+    failures: Counter,
     round_trips: Histogram,
 }
 
 impl Exchange {
     /// Counts bytes of messages to the peer.
     pub fn sent(&self, bytes: usize) {
-        self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.sent.add(bytes);
     }
 
     /// Counts bytes of messages from the peer.
     pub fn received(&self, bytes: usize) {
-        self.received.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.received.add(bytes);
     }
 
     /// Counts a call that the peer did not answer.
     pub(super) fn failed(&self) {
-        self.failures.fetch_add(1, Ordering::Relaxed);
+        self.failures.increment();
     }
 
     /// The times of small urgent calls.
@@ -44,11 +43,10 @@ impl Exchange {
 
     /// The figures so far.
     pub fn read(&self) -> PeerFigures {
-        let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PeerFigures {
-            sent_bytes: get(&self.sent),
-            received_bytes: get(&self.received),
-            failures: get(&self.failures),
+            sent_bytes: self.sent.get(),
+            received_bytes: self.received.get(),
+            failures: self.failures.get(),
             round_trips: self.round_trips.read(),
         }
     }

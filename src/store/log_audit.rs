@@ -25,7 +25,7 @@
 //! | n | payload |
 
 use std::fs::File;
-use std::io::{ErrorKind, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use kvorum_manifest::{unmasked, varint};
@@ -201,22 +201,17 @@ struct Survey {
 /// A fragment's place within its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Full,
-    First,
-    Middle,
-    Last,
+    Full = 5,
+    First = 6,
+    Middle = 7,
+    Last = 8,
 }
 
 impl Kind {
     const ALL: [Self; 4] = [Self::Full, Self::First, Self::Middle, Self::Last];
 
     fn code(self) -> u8 {
-        match self {
-            Self::Full => 5,
-            Self::First => 6,
-            Self::Middle => 7,
-            Self::Last => 8,
-        }
+        self as u8
     }
 
     fn begins(self) -> bool {
@@ -306,18 +301,9 @@ impl<'a> Blocks<'a> {
     }
 
     fn fill(&mut self) -> Result<(), StorageError> {
-        self.block.resize(BLOCK, 0);
-        let mut filled = 0;
-        while let Some(free) = self.block.get_mut(filled..).filter(|free| !free.is_empty()) {
-            match self.file.read(free) {
-                Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(StorageError::file("reading", self.path, &error)),
-            }
-        }
-        self.block.truncate(filled);
-        Ok(())
+        self.block.clear();
+        let read = (&self.file).take(BLOCK as u64).read_to_end(&mut self.block);
+        read.map(drop).map_err(|error| StorageError::file("reading", self.path, &error))
     }
 
     /// Goes to the next block; says whether there is one.

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::metrics::{Buckets, Histogram};
+use crate::metrics::{Buckets, Counter, Histogram};
 
 /// Upper bounds in entries of the classes of [`LogMetrics::batch_counts`];
 /// a last class without bound follows.
@@ -31,19 +31,21 @@ pub struct LogMetrics {
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    appended_entries: AtomicU64,
-    appended_bytes: AtomicU64,
+    appended_entries: Counter,
+    appended_bytes: Counter,
     syncs: Histogram,
-    batch_counts: [AtomicU64; BATCH_BOUNDS.len() + 1],
+    batch_counts: [Counter; BATCH_BOUNDS.len() + 1],
     cache_bytes: AtomicU64,
 }
 
 impl Counters {
     /// Counts one batch; `took` is how long its write and sync took.
     pub(super) fn batch(&self, entries: u64, bytes: u64, took: Duration) {
-        add(&self.appended_entries, entries);
-        add(&self.appended_bytes, bytes);
-        count(&self.batch_counts, &BATCH_BOUNDS, entries);
+        self.appended_entries.add(entries as usize);
+        self.appended_bytes.add(bytes as usize);
+        if let Some(class) = self.batch_counts.get(BATCH_BOUNDS.partition_point(|bound| *bound < entries)) {
+            class.increment();
+        }
         self.syncs.observe(took);
     }
 
@@ -53,28 +55,13 @@ impl Counters {
 
     pub(super) fn read(&self, queue_length: usize) -> LogMetrics {
         LogMetrics {
-            appended_entries: get(&self.appended_entries),
-            appended_bytes: get(&self.appended_bytes),
+            appended_entries: self.appended_entries.get(),
+            appended_bytes: self.appended_bytes.get(),
             syncs: self.syncs.read(),
-            batch_counts: self.batch_counts.each_ref().map(get),
+            batch_counts: self.batch_counts.each_ref().map(Counter::get),
             queue_length: queue_length as u64,
-            cache_bytes: get(&self.cache_bytes),
+            cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
         }
-    }
-}
-
-fn get(counter: &AtomicU64) -> u64 {
-    counter.load(Ordering::Relaxed)
-}
-
-// Wraps instead of panicking: a counter must never stop the writer.
-fn add(counter: &AtomicU64, by: u64) {
-    counter.fetch_add(by, Ordering::Relaxed);
-}
-
-fn count(classes: &[AtomicU64], bounds: &[u64], value: u64) {
-    if let Some(class) = classes.get(bounds.partition_point(|bound| *bound < value)) {
-        add(class, 1);
     }
 }
 
