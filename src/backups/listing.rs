@@ -51,9 +51,9 @@ impl Site {
     }
 }
 
-/// The things that looks have found.
+/// The contents of the archive, as looks have found them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Found {
+pub(super) struct Listing {
     /// `None` until there was one.
     pub(super) survey: Option<Survey>,
     /// The last test restore that has ended.
@@ -70,7 +70,7 @@ pub(crate) struct Surveys {
 
 #[derive(Debug, Default)]
 struct Latest {
-    found: Found,
+    found: Listing,
     /// When it ended, and the pause that is due after it; `None` before the first one.
     ended: Option<(Instant, Duration)>,
     /// When the one that is under way began.
@@ -79,7 +79,7 @@ struct Latest {
 
 impl Surveys {
     /// The findings of the latest look, without another one.
-    pub(super) fn latest(&self) -> Found {
+    pub(super) fn latest(&self) -> Listing {
         self.latest.borrow().found.clone()
     }
 
@@ -91,7 +91,7 @@ impl Surveys {
         oldest: Duration,
         deadline: Instant,
         runtime: &Handle,
-    ) -> Found {
+    ) -> Listing {
         let now = Instant::now();
         let begins = self.latest.send_if_modified(|latest| {
             let is_fresh = latest.ended.is_some_and(|(ended, pause)| ended.elapsed() < oldest.max(pause));

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::Backups;
-use super::listing::{Found, Site};
+use super::listing::{Listing, Site};
 use super::revision_times::unix_ms;
 use crate::metrics::Figures;
 
@@ -111,11 +111,11 @@ impl Backups {
                 let deadline = Instant::now() + patience / 2;
                 self.surveys.look(&site, Duration::ZERO, deadline, &self.node.runtime).await
             }
-            None => Found::default(),
+            None => Listing::default(),
         };
         let last_moment = self.last_archived_ms(&found);
         (status.last_moment_ms, status.lag_ms) = (last_moment, Some(self.archive_lag_ms(last_moment)));
-        let Found { survey, last_check, failure } = found;
+        let Listing { survey, last_check, failure } = found;
         let unknown = survey.is_none().then(|| "the archive is being listed; ask again soon".to_owned());
         let figures = self.archivist.figures();
         status.failure = figures.failure.or(failure).or(unknown);
@@ -131,7 +131,7 @@ impl Backups {
     }
 
     /// The last moment that is in the archive, in milliseconds of Unix time, as far as this node knows.
-    fn last_archived_ms(&self, found: &Found) -> Option<u64> {
+    fn last_archived_ms(&self, found: &Listing) -> Option<u64> {
         let shipped = self.archivist.figures().last_shipped_ms;
         let seen = found.survey.as_ref().and_then(|survey| survey.windows.last());
         let last = seen.map_or(0, |window| window.to.time_ms).max(shipped);

@@ -45,14 +45,14 @@ pub(super) async fn run(backups: Weak<Backups>, interval: Duration, mut view: wa
         if tokio::time::timeout(pause, ended(&mut view)).await.is_ok() {
             return;
         }
-        let Some(turn) = backups.upgrade().map(|backups| Turn::of(&backups)) else { return };
-        let is_settled = match &turn {
+        let Some(tester) = backups.upgrade().map(|backups| Tester::of(&backups)) else { return };
+        let is_settled = match &tester {
             // It belongs to no cluster yet.
             None => false,
-            Some(turn) => tokio::select! {
+            Some(tester) => tokio::select! {
                 biased;
                 () = ended(&mut view) => return,
-                is_settled = turn.take() => is_settled,
+                is_settled = tester.take() => is_settled,
             },
         };
         pause = if is_settled { usual } else { usual.min(SOON) };
@@ -74,7 +74,7 @@ fn makes_tests(state: ServerState, members: usize) -> bool {
 }
 
 /// The parts of a node that one look needs.
-struct Turn {
+struct Tester {
     node: NodeId,
     site: Site,
     /// Whether this node is one that makes tests.
@@ -86,7 +86,7 @@ struct Turn {
     runtime: Handle,
 }
 
-impl Turn {
+impl Tester {
     /// `None` if the node belongs to no cluster.
     fn of(backups: &Backups) -> Option<Self> {
         let (view, node) = (backups.consensus.view(), backups.node.id());

@@ -39,7 +39,7 @@ pub struct Launch {
     pub config: Config,
     /// The places for its log lines.
     pub outputs: Vec<Output>,
-    /// The things that its log is to begin with: options without an effect, and the like.
+    /// The first lines of its log: options without an effect, and the like.
     pub notes: Vec<String>,
     /// Whether it goes on alone with its data, and leaves its cluster.
     pub forces_new_cluster: bool,

@@ -10,14 +10,14 @@ use std::vec::IntoIter;
 use serde_json::{Map, Number, Value};
 
 /// A line with something in it, or several if a list goes on over them.
-struct Line {
+struct SourceLine {
     /// Counted from 1.
     number: usize,
     indent: usize,
     text: String,
 }
 
-type Lines = Peekable<IntoIter<Line>>;
+type SourceLines = Peekable<IntoIter<SourceLine>>;
 
 /// Reads a document.
 ///
@@ -27,7 +27,7 @@ pub(super) fn read(text: &str) -> Result<Map<String, Value>, String> {
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| error.to_string());
     }
-    let mut lines: Vec<Line> = Vec::new();
+    let mut lines: Vec<SourceLine> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let content = without_comment(line).trim_end();
         let text = content.trim_start_matches(' ');
@@ -39,7 +39,9 @@ pub(super) fn read(text: &str) -> Result<Map<String, Value>, String> {
         }
         match lines.last_mut().filter(|last| is_open(&last.text)) {
             Some(last) => last.text.push_str(text),
-            None => lines.push(Line { number, indent: content.len() - text.len(), text: text.to_owned() }),
+            None => {
+                lines.push(SourceLine { number, indent: content.len() - text.len(), text: text.to_owned() });
+            }
         }
     }
     let mut lines = lines.into_iter().peekable();
@@ -74,10 +76,10 @@ fn without_comment(line: &str) -> &str {
 }
 
 /// Reads the keys that stand at `indent`.
-fn table(lines: &mut Lines, indent: usize) -> Result<Map<String, Value>, String> {
+fn table(lines: &mut SourceLines, indent: usize) -> Result<Map<String, Value>, String> {
     let mut table = Map::new();
     while let Some(line) = lines.next_if(|line| line.indent == indent) {
-        let Line { number, text, .. } = line;
+        let SourceLine { number, text, .. } = line;
         let fault = |reason: &str| format!("line {number}: {reason}");
         let (key, value) = text
             .split_once(": ")
@@ -96,7 +98,7 @@ fn table(lines: &mut Lines, indent: usize) -> Result<Map<String, Value>, String>
 }
 
 /// Reads what stands below a key at `indent`: a table, a list or nothing. Lists need not be indented.
-fn below(lines: &mut Lines, indent: usize) -> Result<Value, String> {
+fn below(lines: &mut SourceLines, indent: usize) -> Result<Value, String> {
     let Some((inner, is_list)) = lines.peek().map(|line| (line.indent, is_item(&line.text))) else {
         return Ok(Value::Null);
     };

@@ -20,7 +20,7 @@ const FORGOTTEN: Duration = Duration::from_secs(24 * 3_600);
 
 /// The findings so far.
 #[derive(Debug, Clone, Default)]
-pub struct Found {
+pub struct Findings {
     /// How often damage was met, at different times.
     pub times: u64,
     /// How it showed first.
@@ -29,7 +29,7 @@ pub struct Found {
     last: Option<Instant>,
 }
 
-impl Found {
+impl Findings {
     /// Counts `error`, which was met at `now`. Answers whether that says anything new.
     fn add(&mut self, error: &StorageError, now: Instant) -> bool {
         let since = self.last.map(|last| now.duration_since(last));
@@ -48,12 +48,12 @@ impl Found {
 
 /// Notes of damage; clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Damage(watch::Sender<Found>);
+pub(super) struct Damage(watch::Sender<Findings>);
 
 impl Damage {
     /// No damage yet.
     pub(super) fn none() -> Self {
-        Self(watch::Sender::new(Found::default()))
+        Self(watch::Sender::new(Findings::default()))
     }
 
     /// Takes note of `error` if it [tells of damage](StorageError::is_damage). Answers whether it does.
@@ -77,7 +77,7 @@ impl Damage {
     }
 
     /// The findings, to wait for.
-    pub(super) fn watch(&self) -> watch::Receiver<Found> {
+    pub(super) fn watch(&self) -> watch::Receiver<Findings> {
         self.0.subscribe()
     }
 }
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn reads_that_go_wrong_together_count_once_and_what_never_comes_again_is_forgotten() {
-        let (mut found, begun) = (Found::default(), Instant::now());
+        let (mut found, begun) = (Findings::default(), Instant::now());
         let [first, second] = ["first", "second"].map(|block| database(&format!("Corruption: {block}")));
         for (error, after, times) in [
             (&first, Duration::ZERO, 1),

@@ -49,7 +49,7 @@ const MIB: usize = 1024 * 1024;
 
 /// The contents of the folder when it is opened.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct Extent {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
@@ -324,7 +324,7 @@ impl LogDb {
     /// # Errors
     /// Besides I/O and undecodable bytes: a log that lacks entries which it must
     /// have, because starting with it could lose what a majority relies on.
-    pub(super) fn load(&self) -> Result<Found, StorageError> {
+    pub(super) fn load(&self) -> Result<Extent, StorageError> {
         let vote = self.fact("the vote", VOTE, read_stored_vote)?;
         let committed = self.fact("the committed log id", COMMITTED, read_stored_log_id)?;
         let purged = self.fact("the purged log id", PURGED, read_stored_log_id)?;
@@ -354,7 +354,7 @@ impl LogDb {
             let committed = committed.map(|id| id.to_string()).unwrap_or_default();
             return Err(damaged(format!("the log ends at {end}, but {committed} is committed")));
         }
-        Ok(Found { vote, committed, purged, first, last })
+        Ok(Extent { vote, committed, purged, first, last })
     }
 
     /// The last entry and the size of each file that holds entries, in their order.

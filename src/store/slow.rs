@@ -15,7 +15,7 @@ pub(super) struct Slow {
     longest: Duration,
 }
 
-/// The things that took too long since the last word about it.
+/// The slow writes since the last word about it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) count: u64,

@@ -38,7 +38,7 @@ pub use self::snapshots::Snapshots;
 use self::standstill::Standstill;
 use super::applied::Applied;
 use super::apply;
-use super::damage::{Damage, Found};
+use super::damage::{Damage, Findings};
 use super::data_dir::Marker;
 use super::generation::{self, Generation};
 use super::lease_table::LeaseTable;
@@ -272,7 +272,7 @@ impl StateMachineStore {
     }
 
     /// The known damage of the state, to wait for more.
-    pub fn watch_damage(&self) -> watch::Receiver<Found> {
+    pub fn watch_damage(&self) -> watch::Receiver<Findings> {
         self.shared.damage.watch()
     }
 

@@ -13,7 +13,7 @@ use std::path::Path;
 use super::applied::Applied;
 use super::data_dir::{DataDir, sync_dir};
 use super::generation;
-use super::log_db::Found;
+use super::log_db::Extent;
 use super::snapshot::{self, SnapshotDir, link_files, remove_dir};
 use super::survivor::read_log;
 use crate::LogId;
@@ -35,7 +35,7 @@ pub enum Ground {
 /// When the log can't be read; if [that is damage](StorageError::is_damage), the node may have forgotten what
 /// it confirmed.
 pub fn find_ground(data: &DataDir, wanted: Option<&str>) -> Result<Option<Ground>, StorageError> {
-    let Found { last, purged, .. } = read_log(data)?;
+    let Extent { last, purged, .. } = read_log(data)?;
     let begins_at = purged.map_or(0, |purged| purged.index);
     let mut covered = None;
     for candidate in snapshot::finished_in(&data.snapshots())? {

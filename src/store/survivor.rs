@@ -19,7 +19,7 @@ use super::apply::stored_rules;
 use super::data_dir::DataDir;
 use super::generation;
 use super::log_codec::Payload;
-use super::log_db::{Found, LogDb};
+use super::log_db::{Extent, LogDb};
 use super::log_store::{FatalHook, LogOptions, RocksLogStore};
 use super::roster::Roster;
 use super::snapshot::{self, LOOK, SnapshotDir};
@@ -254,7 +254,7 @@ pub fn lets_anybody_in(data: &DataDir) -> bool {
 ///
 /// # Errors
 /// When not all of it can be read.
-pub(super) fn read_log(data: &DataDir) -> Result<Found, StorageError> {
+pub(super) fn read_log(data: &DataDir) -> Result<Extent, StorageError> {
     let log = LogDb::open_read_only(&data.log())?;
     let found = log.load()?;
     visit(&log, begin_of(&found), end_of(&found), |_| Ok(()))?;
@@ -262,12 +262,12 @@ pub(super) fn read_log(data: &DataDir) -> Result<Found, StorageError> {
 }
 
 /// The index at which the log begins.
-pub(super) fn begin_of(log: &Found) -> u64 {
+pub(super) fn begin_of(log: &Extent) -> u64 {
     log.purged.map_or(0, |purged| purged.index + 1)
 }
 
 /// The index behind the last entry.
-fn end_of(log: &Found) -> u64 {
+fn end_of(log: &Extent) -> u64 {
     log.last.map_or(0, |last| last.index + 1)
 }
 

@@ -19,7 +19,7 @@ use crate::error::StorageError;
 use crate::store::log_codec::read_entry;
 
 /// The end of a line, as a leader finds it.
-enum Found {
+enum LineEnd {
     /// This cluster's log leads on from there.
     Whole(Link),
     /// Nothing can follow it, and a copy of the state has to begin another chain.
@@ -47,14 +47,14 @@ impl Archivist {
         let (mut whole, mut spoiled, mut is_foreign): (Option<(&Archive, Link)>, _, _) = (None, None, false);
         for line in &all {
             match self.find_end(line, all.len() > 1).await? {
-                Found::Whole(found) => {
+                LineEnd::Whole(found) => {
                     if whole.as_ref().is_none_or(|(_, best)| best.end.position < found.end.position) {
                         whole = Some((line, found));
                     }
                 }
-                Found::Spoiled => spoiled = Some(line),
-                Found::Foreign => is_foreign = true,
-                Found::Empty => {}
+                LineEnd::Spoiled => spoiled = Some(line),
+                LineEnd::Foreign => is_foreign = true,
+                LineEnd::Empty => {}
             }
         }
         let (line, chain) = match (whole, spoiled) {
@@ -72,12 +72,12 @@ impl Archivist {
 
     /// The end of a line. One that has nothing but a copy of the state tells too little where there are
     /// others.
-    async fn find_end(&self, line: &Archive, has_others: bool) -> Result<Found, Trouble> {
+    async fn find_end(&self, line: &Archive, has_others: bool) -> Result<LineEnd, Trouble> {
         let end = match line.end().await {
             Err(error @ ArchiveError::Damaged { .. }) => return Ok(spoiled_by(&error)),
             end => end?,
         };
-        let (Some(end), Some(base)) = (end, line.bases().await?.pop()) else { return Ok(Found::Empty) };
+        let (Some(end), Some(base)) = (end, line.bases().await?.pop()) else { return Ok(LineEnd::Empty) };
         let segments = line.segments(&base.begin).await?;
         // Later ones hold nothing: they tell that nothing has changed.
         let last = segments.iter().rfind(|segment| segment.begin.index < end.position.index);
@@ -88,12 +88,12 @@ impl Archivist {
         };
         match is_own {
             Ok(true) => {}
-            Ok(false) => return Ok(Found::Foreign),
+            Ok(false) => return Ok(LineEnd::Foreign),
             Err(Trouble::Target(error @ ArchiveError::Damaged { .. })) => return Ok(spoiled_by(&error)),
             Err(trouble) => return Err(trouble),
         }
         let log_bytes = segments.iter().map(|segment| segment.bytes).sum();
-        Ok(Found::Whole(Link::new(end, base, log_bytes)))
+        Ok(LineEnd::Whole(Link::new(end, base, log_bytes)))
     }
 
     /// The last committed entry. Whatever this cluster had archived before the call is not behind it.
@@ -207,7 +207,7 @@ fn begin_line(main: &Archive) -> Archive {
 }
 
 /// Takes note of an object that can't be gone on from.
-fn spoiled_by(error: &ArchiveError) -> Found {
+fn spoiled_by(error: &ArchiveError) -> LineEnd {
     tracing::warn!(%error, "the archive can't be gone on with; it begins anew with a copy of the state");
-    Found::Spoiled
+    LineEnd::Spoiled
 }

@@ -63,7 +63,7 @@ pub(super) struct Parts {
 /// Lends the parts; `None` once the node has gone.
 pub(super) type Lender = Box<dyn Fn() -> Option<Parts> + Send>;
 
-/// The things that an archivist has for itself.
+/// An archivist's own share of the node.
 pub(crate) struct Desk {
     pub(super) node_id: NodeId,
     pub(super) options: ArchiveConfig,

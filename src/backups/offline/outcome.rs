@@ -49,7 +49,7 @@ pub(super) struct OutputArgs {
     json: bool,
 }
 
-/// The things that a command tells when it has done its work.
+/// The words of a command when it has done its work.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) lines: Vec<String>,

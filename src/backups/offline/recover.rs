@@ -387,7 +387,7 @@ impl Left {
         way.map(|way| way.lay(&self.data, beyond, &OPTIONS)).transpose()
     }
 
-    /// The things to know about the members that are left behind.
+    /// Warnings about the members that are left behind.
     fn farewell(&self) -> Vec<String> {
         let (mine, cluster) = (self.data.node_id(), self.belonging.cluster_id);
         let others = self.holds.members().into_iter().filter(|(id, ..)| *id != mine);
@@ -463,7 +463,7 @@ impl Left {
         lines
     }
 
-    /// The things to know before this folder is taken, with the last entry that the logs add together if they
+    /// Warnings before this folder is taken, with the last entry that the logs add together if they
     /// do.
     fn warnings(&self, may_lack: bool, beyond: Option<&Entry>) -> Vec<String> {
         let end = beyond.map(|last| last.log_id).or(self.holds.end);

@@ -28,7 +28,7 @@ fn archived(folder: &Path) -> Node {
 /// Tests the archive again and again, until the outcome is as it `is_wanted`.
 fn tested(node: &Node, is_wanted: impl Fn(&Check) -> bool) -> Check {
     let scratch = tempfile::tempdir().unwrap();
-    let mut turn = Turn::of(&node.replica.service.backups).unwrap();
+    let mut turn = Tester::of(&node.replica.service.backups).unwrap();
     assert!(turn.makes_tests, "there is no other member");
     // Each millisecond has a test of its own, beside the one that the node makes by itself.
     turn.site.config.check_interval = Duration::from_millis(1);
@@ -82,7 +82,7 @@ fn an_archive_is_proven_until_a_segment_is_damaged_which_is_then_named() {
 fn a_disk_without_room_for_two_copies_is_spared_and_told() {
     let folder = tempfile::tempdir().unwrap();
     let node = archived(folder.path());
-    let turn = Turn::of(&node.replica.service.backups).unwrap();
+    let turn = Tester::of(&node.replica.service.backups).unwrap();
     let refusal = node.run(turn.restore(u64::MAX / 2)).unwrap_err();
     assert!(refusal.starts_with("node 1 has no room for it"), "{refusal}");
 }

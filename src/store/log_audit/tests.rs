@@ -24,12 +24,12 @@ const BUFFER: usize = 64 * 1024;
 
 /// The place of a batch: the file, and where each fragment begins and ends.
 #[derive(Debug, Clone)]
-struct Place {
+struct Batch {
     file: PathBuf,
     fragments: Vec<(usize, usize)>,
 }
 
-impl Place {
+impl Batch {
     /// The number of its file.
     fn number(&self) -> u64 {
         self.file.file_stem().unwrap().to_str().unwrap().parse().unwrap()
@@ -63,7 +63,7 @@ impl Place {
 struct Log {
     db: LogDb,
     dir: tempfile::TempDir,
-    places: Vec<Place>,
+    places: Vec<Batch>,
     /// How far the log was synced before the last batch.
     synced_before: u64,
 }
@@ -114,16 +114,16 @@ impl Log {
         self.db.write(batch).unwrap();
         let file = wals(self.dir.path()).pop().unwrap();
         let file = PathBuf::from(file.file_name().unwrap());
-        let at = self.places.last().filter(|last| last.file == file).map_or(0, Place::end);
-        self.places.push(Place { file, fragments: lay_out(at, bytes) });
+        let at = self.places.last().filter(|last| last.file == file).map_or(0, Batch::end);
+        self.places.push(Batch { file, fragments: lay_out(at, bytes) });
     }
 
-    fn last(&self) -> Place {
+    fn last(&self) -> Batch {
         self.places.last().unwrap().clone()
     }
 
     /// The batches that recovery would read.
-    fn needed(&self, picture: &Picture) -> Vec<Place> {
+    fn needed(&self, picture: &Picture) -> Vec<Batch> {
         let oldest = PathBuf::from(format!("{:06}.log", picture.flushed.unwrap().oldest));
         self.places.iter().filter(|place| place.file >= oldest).cloned().collect()
     }
@@ -194,12 +194,12 @@ impl Picture {
     }
 
     /// Checks that the log is refused because of damage to `place`.
-    fn assert_refused(&self, place: &Place, what: &str) {
+    fn assert_refused(&self, place: &Batch, what: &str) {
         assert_damaged(&self.audit(), place, what);
     }
 }
 
-fn assert_damaged(result: &Result<(), StorageError>, place: &Place, what: &str) {
+fn assert_damaged(result: &Result<(), StorageError>, place: &Batch, what: &str) {
     let Err(StorageError::DamagedLog { path, at, .. }) = result else {
         panic!("{what} was not noticed: {result:?}, {place:?}")
     };

@@ -15,7 +15,7 @@ use super::{FatalHook, LogOptions};
 use crate::error::StorageError;
 use crate::store::damage::Damage;
 use crate::store::log_cache::{Cached, TailCache};
-use crate::store::log_db::{Found, LogDb};
+use crate::store::log_db::{Extent, LogDb};
 use crate::store::log_metrics::Counters;
 use crate::store::log_sizes::LogSizes;
 use crate::{Entry, LogId, Vote, tasks};
@@ -71,7 +71,7 @@ impl Shared {
     /// Opens the database in `dir`, and finds the end of the log there.
     pub(super) fn open(dir: &Path, options: LogOptions, fatal: FatalHook) -> Result<Self, StorageError> {
         let db = LogDb::open(dir, options.write_buffer_bytes)?;
-        let Found { vote, committed, purged, first, last } = db.load()?;
+        let Extent { vote, committed, purged, first, last } = db.load()?;
         let next = last.map_or(0, |last| last.index() + 1);
         let (cache, sizes) = (TailCache::new(next, options.cache_bytes), LogSizes::of(db.files()?));
         let first = first.unwrap_or(next);
