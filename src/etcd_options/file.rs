@@ -9,37 +9,18 @@ use serde_json::Value;
 use super::flags::{self, Fate, Flag, Kind};
 use super::{Given, Refusal, yaml};
 
-/// The tables of certificates, and the flags that their keys stand for.
-const SECURITY: [(&str, &[(&str, &str)]); 2] = [
-    (
-        "client-transport-security",
-        &[
-            ("cert-file", "cert-file"),
-            ("key-file", "key-file"),
-            ("client-cert-file", "client-cert-file"),
-            ("client-key-file", "client-key-file"),
-            ("client-cert-auth", "client-cert-auth"),
-            ("trusted-ca-file", "trusted-ca-file"),
-            ("auto-tls", "auto-tls"),
-            ("allowed-hostname", "client-cert-allowed-hostname"),
-        ],
-    ),
-    (
-        "peer-transport-security",
-        &[
-            ("cert-file", "peer-cert-file"),
-            ("key-file", "peer-key-file"),
-            ("client-cert-file", "peer-client-cert-file"),
-            ("client-key-file", "peer-client-key-file"),
-            ("client-cert-auth", "peer-client-cert-auth"),
-            ("trusted-ca-file", "peer-trusted-ca-file"),
-            ("auto-tls", "peer-auto-tls"),
-            ("allowed-cn", "peer-cert-allowed-cn"),
-            ("allowed-hostname", "peer-cert-allowed-hostname"),
-            ("skip-client-san-verification", "peer-skip-client-san-verification"),
-        ],
-    ),
+/// The keys of both tables of certificates. Each is its flag, with `peer-` in front for the peers' table.
+const CERTIFICATE_KEYS: [&str; 7] = [
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "client-cert-auth",
+    "trusted-ca-file",
+    "auto-tls",
 ];
+const CLIENT_TABLE: &str = "client-transport-security";
+const PEER_TABLE: &str = "peer-transport-security";
 
 /// Reads the file at `path`. Keys that etcd does not know are left out, as it leaves them out.
 ///
@@ -51,21 +32,31 @@ pub(super) fn read(path: &Path) -> Result<Given, Refusal> {
     let table = yaml::read(&text).map_err(failed)?;
     let mut given = Given::new();
     for (key, value) in &table {
-        let section = SECURITY.iter().find(|(section, _)| section == key);
-        let Some((_, keys)) = section else {
+        if key != CLIENT_TABLE && key != PEER_TABLE {
             add(&mut given, key, value).map_err(failed)?;
             continue;
-        };
+        }
         let options = value.as_object().ok_or_else(|| failed(format!("invalid {key}")))?;
-        for (key, value) in options {
-            if let Some((_, flag)) = keys.iter().find(|(known, _)| known == key) {
-                add(&mut given, flag, value).map_err(failed)?;
+        for (inner, value) in options {
+            if let Some(flag) = certificate_flag(key, inner) {
+                add(&mut given, &flag, value).map_err(failed)?;
             }
         }
     }
     // A file need not name them, whatever the node listens at.
     given.entry("advertise-client-urls").or_insert_with(|| "http://localhost:2379".to_owned());
     Ok(given)
+}
+
+/// The flag that `key` of a table of certificates stands for.
+fn certificate_flag(table: &str, key: &str) -> Option<String> {
+    match (table, key) {
+        (CLIENT_TABLE, "allowed-hostname") => Some(format!("client-cert-{key}")),
+        (PEER_TABLE, "allowed-hostname" | "allowed-cn") => Some(format!("peer-cert-{key}")),
+        (PEER_TABLE, "skip-client-san-verification") => Some(format!("peer-{key}")),
+        (PEER_TABLE, _) => CERTIFICATE_KEYS.contains(&key).then(|| format!("peer-{key}")),
+        _ => CERTIFICATE_KEYS.contains(&key).then(|| key.to_owned()),
+    }
 }
 
 fn add(given: &mut Given, name: &str, value: &Value) -> Result<(), String> {
