@@ -10,7 +10,6 @@
 
 mod restore;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,11 +20,10 @@ use tokio::time::Instant;
 
 use self::restore::{Proven, Trial};
 use super::Backups;
-use super::listing::{Site, Surveys};
+use super::listing::Surveys;
 use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::consensus::view::View;
-use crate::store::Space;
 use crate::tasks::Handle;
 
 /// How often it is looked whether a test is due, in the time from one to the next.
@@ -76,12 +74,9 @@ fn makes_tests(state: ServerState, members: usize) -> bool {
 /// The parts of a node that one look needs.
 struct Tester {
     node: NodeId,
-    site: Site,
+    trial: Trial,
     /// Whether this node is one that makes tests.
     makes_tests: bool,
-    /// The data folder.
-    folder: PathBuf,
-    space: Arc<Space>,
     surveys: Arc<Surveys>,
     runtime: Handle,
 }
@@ -93,10 +88,12 @@ impl Tester {
         let is_member = view.membership.get_node(&node).is_some();
         Some(Self {
             node,
-            site: backups.archive_site()?,
+            trial: Trial {
+                site: backups.archive_site()?,
+                folder: backups.node.data.root().to_owned(),
+                space: Arc::clone(&backups.node.space),
+            },
             makes_tests: is_member && makes_tests(view.state, view.membership.nodes().count()),
-            folder: backups.node.data.root().to_owned(),
-            space: Arc::clone(&backups.node.space),
             surveys: Arc::clone(&backups.surveys),
             runtime: backups.node.runtime.clone(),
         })
@@ -106,7 +103,7 @@ impl Tester {
     async fn take(&self) -> bool {
         let tested = if self.makes_tests { self.test().await } else { Ok(true) };
         // For metrics, which wait for nobody.
-        self.surveys.look(&self.site, OLDEST_FIGURES, Instant::now(), &self.runtime).await;
+        self.surveys.look(&self.trial.site, OLDEST_FIGURES, Instant::now(), &self.runtime).await;
         tested.unwrap_or_else(|error| {
             tracing::warn!(%error, "the archive can't be tested now; it is tried again");
             true
@@ -115,7 +112,7 @@ impl Tester {
 
     /// Makes the test of the day, unless somebody has begun it; false if there is nothing to restore.
     async fn test(&self) -> Result<bool, ArchiveError> {
-        let archive = self.site.open(true).await?;
+        let archive = self.trial.site.open(true).await?;
         let Some(newest) = archive.bases().await?.pop() else { return Ok(false) };
         let begun_ms = unix_ms();
         let mut check = Check {
@@ -128,7 +125,7 @@ impl Tester {
             bytes: 0,
             failure: None,
         };
-        let interval = u64::try_from(self.site.config.check_interval.as_millis()).unwrap_or(u64::MAX);
+        let interval = u64::try_from(self.trial.site.config.check_interval.as_millis()).unwrap_or(u64::MAX);
         let day = begun_ms / interval.max(1);
         let Some(place) = archive.claim_check(day, &check).await? else { return Ok(true) };
         tracing::info!("the archive is being restored on this node, to prove it");
@@ -152,7 +149,8 @@ impl Tester {
     /// Restores the newest state, whose copy in the archive has so many bytes.
     async fn restore(&self, base_bytes: u64) -> Result<Proven, String> {
         // Files are merged while the log is applied, which takes room for the new ones beside the old.
-        let (needed, room, reserve) = (base_bytes.saturating_mul(2), self.space.room(), self.space.reserve());
+        let space = &self.trial.space;
+        let (needed, room, reserve) = (base_bytes.saturating_mul(2), space.room(), space.reserve());
         // The test ends before the reserve is touched, for then the cluster refuses writes.
         let free = room.free.saturating_sub(reserve.saturating_add(reserve / 2));
         if free < needed {
@@ -162,9 +160,7 @@ impl Tester {
                  {free} can be spared besides the reserve; make room there, or enlarge the disk"
             ));
         }
-        let trial =
-            Trial { site: self.site.clone(), folder: self.folder.clone(), space: Arc::clone(&self.space) };
-        trial.carry_out().await
+        self.trial.clone().carry_out().await
     }
 }
 

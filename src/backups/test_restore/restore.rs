@@ -47,6 +47,7 @@ const RETRY: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_secs(1);
 
 /// A restore that is to be made.
+#[derive(Clone)]
 pub(super) struct Trial {
     pub(super) site: Site,
     /// The data folder, on whose disk it is made.

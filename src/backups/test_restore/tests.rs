@@ -28,16 +28,16 @@ fn archived(folder: &Path) -> Node {
 /// Tests the archive again and again, until the outcome is as it `is_wanted`.
 fn tested(node: &Node, is_wanted: impl Fn(&Check) -> bool) -> Check {
     let scratch = tempfile::tempdir().unwrap();
-    let mut turn = Tester::of(&node.replica.service.backups).unwrap();
-    assert!(turn.makes_tests, "there is no other member");
+    let mut tester = Tester::of(&node.replica.service.backups).unwrap();
+    assert!(tester.makes_tests, "there is no other member");
     // Each millisecond has a test of its own, beside the one that the node makes by itself.
-    turn.site.config.check_interval = Duration::from_millis(1);
-    turn.folder = scratch.path().to_owned();
+    tester.trial.site.config.check_interval = Duration::from_millis(1);
+    tester.trial.folder = scratch.path().to_owned();
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let has_begun = node.run(turn.test()).unwrap();
+        let has_begun = node.run(tester.test()).unwrap();
         assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0, "nothing is left of it");
-        let check = turn.surveys.latest().last_check.filter(|_| has_begun);
+        let check = tester.surveys.latest().last_check.filter(|_| has_begun);
         if let Some(check) = check.clone().filter(&is_wanted) {
             return check;
         }
@@ -82,8 +82,8 @@ fn an_archive_is_proven_until_a_segment_is_damaged_which_is_then_named() {
 fn a_disk_without_room_for_two_copies_is_spared_and_told() {
     let folder = tempfile::tempdir().unwrap();
     let node = archived(folder.path());
-    let turn = Tester::of(&node.replica.service.backups).unwrap();
-    let refusal = node.run(turn.restore(u64::MAX / 2)).unwrap_err();
+    let tester = Tester::of(&node.replica.service.backups).unwrap();
+    let refusal = node.run(tester.restore(u64::MAX / 2)).unwrap_err();
     assert!(refusal.starts_with("node 1 has no room for it"), "{refusal}");
 }
 
