@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use super::Archivist;
 use super::chain::{Chain, DAY_MS, Link};
 use super::copy::{self, Sent};
-use super::trouble::Trouble;
+use super::trouble::{Retry, Trouble};
 use crate::backups::revision_times::unix_ms;
 use crate::error::StorageError;
 use crate::tasks;
@@ -33,18 +33,10 @@ pub(super) struct Copying {
     sending: JoinHandle<Result<Sent, Trouble>>,
 }
 
-/// When the next copy may be made, and why the last one was not.
-#[derive(Debug, Default)]
-pub(super) struct CopyPlan {
-    not_before: Option<Instant>,
-    pause: Duration,
-    pub(super) failure: Option<String>,
-}
-
 impl Archivist {
     /// Whether it is time for another copy.
     pub(super) fn is_copy_due(&self) -> bool {
-        if self.copying.is_some() || self.copies.not_before.is_some_and(|at| Instant::now() < at) {
+        if self.copying.is_some() || !self.copies.is_due() {
             return false;
         }
         match &self.chain {
@@ -105,7 +97,7 @@ impl Archivist {
         let took = begun.elapsed();
         tracing::info!(revision = at.revision, bytes, ?took, "the archive has a new copy of the state");
         // At most half of the time goes into copies, whatever happens.
-        self.copies = CopyPlan { not_before: Some(Instant::now() + took), ..CopyPlan::default() };
+        self.copies = Retry { not_before: Some(Instant::now() + took), ..Retry::default() };
         self.desk.progress.update(|figures| figures.bytes_total += bytes);
         if !is_for_here {
             return;
@@ -149,11 +141,8 @@ impl Archivist {
     }
 
     fn put_copy_off(&mut self, trouble: &Trouble) {
-        let (first, longest) = COPY_PAUSE;
-        let pause = (self.copies.pause * 2).clamp(first, longest);
-        tracing::warn!(error = %trouble, ?pause, "the state can't be copied to the archive now; it is tried again after a pause");
-        let not_before = Some(Instant::now() + pause);
-        self.copies = CopyPlan { not_before, pause, failure: Some(trouble.to_string()) };
+        self.copies.put_off(COPY_PAUSE, trouble.to_string());
+        tracing::warn!(error = %trouble, pause = ?self.copies.pause, "the state can't be copied to the archive now; it is tried again after a pause");
         self.desk.progress.update(|figures| figures.failures_total += 1);
     }
 }

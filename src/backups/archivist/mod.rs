@@ -33,9 +33,9 @@ use kvorum_archive::Archive;
 use tokio::sync::watch;
 
 use self::chain::Chain;
-use self::copies::{CopyPlan, Copying};
+use self::copies::Copying;
 use self::progress::Progress;
-use self::trouble::Trouble;
+use self::trouble::{Retry, Trouble};
 use super::revision_times::Moments;
 use crate::config::ArchiveConfig;
 use crate::consensus::read_index::ReadIndex;
@@ -82,8 +82,9 @@ struct Archivist {
     /// The other archives with its id, if nobody has confirmed that this one is the right one.
     rivals: Option<String>,
     copying: Option<Copying>,
-    copies: CopyPlan,
-    probes: Probes,
+    copies: Retry,
+    /// Of the proof that this node can write, read and remove there; `None` once that has succeeded.
+    probes: Option<Retry>,
     /// Under which vote this node has led last, and where the archive was then.
     reign: Option<(Vote, Option<(u64, u64)>)>,
     /// The folder that the target was when this node started, or has last seen an archive of its cluster
@@ -95,15 +96,6 @@ struct Archivist {
     is_failing: bool,
 }
 
-/// Whether this node can write, read and remove there.
-#[derive(Debug, Default)]
-struct Probes {
-    is_proven: bool,
-    not_before: Option<Instant>,
-    pause: Duration,
-    failure: Option<String>,
-}
-
 impl Archivist {
     fn new(desk: Desk) -> Self {
         Self {
@@ -112,8 +104,8 @@ impl Archivist {
             chain: Chain::Unknown,
             rivals: None,
             copying: None,
-            copies: CopyPlan::default(),
-            probes: Probes::default(),
+            copies: Retry::default(),
+            probes: Some(Retry::default()),
             reign: None,
             home: None,
             looked: None,

@@ -345,7 +345,7 @@ fn what_a_look_at_the_target_finds_is_told_until_it_is_mended() {
     assert!(turns.fault().is_some_and(|fault| fault.contains("archive")));
     fs::remove_file(&path).unwrap();
     fs::create_dir(&path).unwrap();
-    turns.archivist.probes.not_before = None;
+    turns.archivist.probes.as_mut().unwrap().not_before = None;
     node.run(turns.archivist.probe(&target));
     assert_eq!(turns.fault(), None);
 }

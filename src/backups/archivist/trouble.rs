@@ -1,5 +1,7 @@
 //! The reasons for which nothing is archived at the moment.
 
+use std::time::{Duration, Instant};
+
 use kvorum_archive::ArchiveError;
 
 use crate::error::StorageError;
@@ -30,4 +32,24 @@ pub(super) enum Trouble {
     /// This node does not lead any more, or stops.
     #[error("this node does not lead")]
     NotLeading,
+}
+
+/// When something may be tried next, and why it failed the last time.
+#[derive(Debug, Default)]
+pub(super) struct Retry {
+    pub(super) not_before: Option<Instant>,
+    pub(super) pause: Duration,
+    pub(super) failure: Option<String>,
+}
+
+impl Retry {
+    pub(super) fn is_due(&self) -> bool {
+        self.not_before.is_none_or(|at| at <= Instant::now())
+    }
+
+    /// Doubles the pause, which stays between the first and the longest one.
+    pub(super) fn put_off(&mut self, (first, longest): (Duration, Duration), failure: String) {
+        let pause = (self.pause * 2).clamp(first, longest);
+        *self = Self { not_before: Some(Instant::now() + pause), pause, failure: Some(failure) };
+    }
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::chain::{Chain, Link};
 use super::progress::ArchiveFigures;
 use super::trouble::Trouble;
-use super::{Archivist, Desk, LOOK, Parts, Probes};
+use super::{Archivist, Desk, LOOK, Parts};
 use crate::consensus::view::View;
 use crate::store::refounding::former_of;
 
@@ -98,21 +98,14 @@ impl Archivist {
     /// Tries the target out until it has worked once. The archivist goes on all the same, for one thing of
     /// several may be what fails.
     pub(super) async fn probe(&mut self, target: &Target) {
-        let Probes { is_proven, not_before, pause, .. } = self.probes;
-        if is_proven || not_before.is_some_and(|at| Instant::now() < at) {
-            return;
-        }
+        let Some(retry) = self.probes.as_mut().filter(|retry| retry.is_due()) else { return };
         let archive = target.location();
         if let Err(error) = target.probe().await {
-            let (first, longest) = PROBE_PAUSE;
-            let pause = (pause * 2).clamp(first, longest);
             tracing::warn!(%error, archive, "this node serves, but can't use the archive as it should");
-            let not_before = Some(Instant::now() + pause);
-            let failure = Some(error.to_string());
-            self.probes = Probes { is_proven: false, not_before, pause, failure };
+            retry.put_off(PROBE_PAUSE, error.to_string());
         } else {
             tracing::info!(archive, "this node can write to the archive");
-            self.probes = Probes { is_proven: true, ..Probes::default() };
+            self.probes = None;
         }
         self.show(None);
     }
@@ -170,7 +163,9 @@ impl Archivist {
             None if self.is_failing => {
                 tracing::info!(archive, "the archive goes on");
                 // Other things that have failed may work again too.
-                self.probes.not_before = None;
+                if let Some(retry) = &mut self.probes {
+                    retry.not_before = None;
+                }
             }
             Some(_) | None => {}
         }
@@ -182,7 +177,7 @@ impl Archivist {
 
     /// Shows the most urgent of all troubles, and the one that stays until somebody does something.
     pub(super) fn show(&self, failure: Option<String>) {
-        let fault = self.rivals.as_ref().or(self.probes.failure.as_ref());
+        let fault = self.rivals.as_ref().or(self.probes.as_ref().and_then(|retry| retry.failure.as_ref()));
         let failure = failure.or_else(|| self.copies.failure.as_ref().or(fault).cloned());
         self.desk.progress.update(|figures| (figures.failure, figures.fault) = (failure, fault.cloned()));
     }
