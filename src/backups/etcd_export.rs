@@ -8,11 +8,10 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use kvorum_etcd_snapshot as etcd;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use self::sorter::Sorter;
 use super::Backups;
@@ -48,15 +47,6 @@ pub struct EtcdSnapshot {
     pub size: u64,
     /// Given back with the file.
     _place: OwnedSemaphorePermit,
-}
-
-/// Tells the writer that nobody waits for it any more.
-struct Abandon(Arc<AtomicBool>);
-
-impl Drop for Abandon {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -110,8 +100,8 @@ impl EtcdExport {
     pub async fn make(self) -> Result<EtcdSnapshot, Error> {
         let Self { backups, place } = self;
         let node = backups.node.id();
-        let abandoned = Arc::new(AtomicBool::new(false));
-        let _abandon = Abandon(Arc::clone(&abandoned));
+        // Dropped with this call, which tells the writer that nobody waits for it any more.
+        let (waiter, _waiting) = oneshot::channel::<()>();
         let members = backups.etcd_members();
         let store = backups.node.store.clone();
         let making = backups.node.runtime.spawn_blocking(move || {
@@ -124,7 +114,8 @@ impl EtcdExport {
             has_free(dir, current.disk_bytes().saturating_add(SPARED_BYTES))?;
             let moment = current.moment()?;
             let info = snapshot_info(&moment, store.applied_log_id(), members);
-            let sealed = write(&moment, info, snapshot, scratch, brakes(dir, SPARED_BYTES, &abandoned))?;
+            let brakes = brakes(dir, SPARED_BYTES, || waiter.is_closed());
+            let sealed = write(&moment, info, snapshot, scratch, brakes)?;
             // The place is kept until here, also when nobody waits for it any more.
             Ok(EtcdSnapshot { file: sealed.file, size: sealed.size, _place: place })
         });
@@ -154,10 +145,14 @@ fn unnamed_file(dir: &Path, name: &str) -> io::Result<File> {
 
 /// Ends the making of a snapshot when nobody waits for it any more, and before less than
 /// `spared` bytes of the disk of `dir` are free. To be asked before each item.
-fn brakes(dir: &Path, spared: u64, abandoned: &AtomicBool) -> impl FnMut() -> Result<(), ExportError> {
+fn brakes(
+    dir: &Path,
+    spared: u64,
+    is_abandoned: impl Fn() -> bool,
+) -> impl FnMut() -> Result<(), ExportError> {
     let mut items = 0_u32;
     move || {
-        if abandoned.load(Ordering::Relaxed) {
+        if is_abandoned() {
             return Err(ExportError::Abandoned);
         }
         if items.is_multiple_of(ITEMS_BETWEEN_LOOKS) {

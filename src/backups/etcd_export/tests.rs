@@ -205,7 +205,7 @@ fn nothing_more_is_written_once_nobody_waits_or_the_disk_is_full() {
     let write_with = |spared, abandoned| {
         let file = || tempfile::tempfile().unwrap();
         let info = snapshot_info(&moment, None, Vec::new());
-        write(&moment, info, file(), file(), brakes(dir.path(), spared, &AtomicBool::new(abandoned)))
+        write(&moment, info, file(), file(), brakes(dir.path(), spared, move || abandoned))
     };
     assert!(write_with(0, false).is_ok());
     let written = write_with(0, true);
