@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -40,13 +40,8 @@ const MOST_IN_FILE: usize = 2 * MOST;
 /// them.
 #[derive(Debug, Clone)]
 pub(crate) struct Moments {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug)]
-struct Shared {
-    folder: PathBuf,
-    notes: Mutex<Notes>,
+    folder: Arc<Path>,
+    notes: Arc<Mutex<Notes>>,
 }
 
 #[derive(Debug, Default)]
@@ -73,20 +68,20 @@ impl Moments {
                 Notes::default()
             }
         };
-        Self { shared: Arc::new(Shared { folder: folder.to_owned(), notes: Mutex::new(notes) }) }
+        Self { folder: folder.into(), notes: Arc::new(Mutex::new(notes)) }
     }
 
     /// The last revision that had been reached by a Unix time in milliseconds; `None` if the notes do not
     /// reach back so far. Of a time that the clock has shown more than once, the last one counts.
     pub(crate) fn revision_at(&self, time_ms: u64) -> Option<i64> {
-        let notes = self.shared.notes.lock();
+        let notes = self.notes.lock();
         notes.taken.iter().rev().find(|note| note.time_ms <= time_ms).map(|note| note.revision)
     }
 
     /// The first Unix time in milliseconds at which `revision` is known to have been there; `None` for one
     /// from before the first note, or that is not noted yet.
     pub(crate) fn time_of(&self, revision: i64) -> Option<u64> {
-        let notes = self.shared.notes.lock();
+        let notes = self.notes.lock();
         notes.taken.front().filter(|first| first.revision <= revision)?;
         let at = notes.taken.partition_point(|note| note.revision < revision);
         notes.taken.get(at).map(|note| note.time_ms)
@@ -95,7 +90,7 @@ impl Moments {
     /// The notes of times after `after_ms` and of revisions up to `up_to_revision`, in the order of both: at
     /// most 4,096, evenly thinned. If the clock was set back, only notes from after that are left.
     pub(super) fn marks(&self, after_ms: u64, up_to_revision: i64) -> Vec<Mark> {
-        let notes = self.shared.notes.lock();
+        let notes = self.notes.lock();
         let is_wanted = |note: &&Mark| note.time_ms > after_ms && note.revision <= up_to_revision;
         let mut marks: Vec<Mark> = Vec::new();
         for note in notes.taken.iter().rev().filter(is_wanted) {
@@ -111,7 +106,7 @@ impl Moments {
 
     /// Takes note that `cluster` had reached a revision by a time; false if that is nothing new.
     fn take(&self, cluster: ClusterId, note: Mark) -> bool {
-        let mut notes = self.shared.notes.lock();
+        let mut notes = self.notes.lock();
         if notes.cluster != Some(cluster) {
             // The notes of another cluster say nothing of this one.
             *notes = Notes { cluster: Some(cluster), ..Notes::default() };
@@ -131,7 +126,7 @@ impl Moments {
     /// Writes what is not in the file yet, without the sync that a power loss would ask for. One call at a
     /// time.
     fn save(&self) -> io::Result<()> {
-        let Shared { folder, notes } = &*self.shared;
+        let Self { folder, notes } = self;
         let (bytes, in_file) = notes.lock().take_unsaved();
         let saved = if in_file.is_some() {
             let file = OpenOptions::new().append(true).open(folder.join(FILE));
@@ -301,7 +296,7 @@ mod tests {
         let (_folder, moments) = empty();
         let weeks = 3 * 7 * 24 * 3_600;
         (1..=weeks).for_each(|second| take(&moments, &[(second * 1_000, second as i64)]));
-        let count = moments.shared.notes.lock().taken.len();
+        let count = moments.notes.lock().taken.len();
         assert!(count <= MOST, "{count}");
         for age in [0, 1, 60, 600, 3_600, 24 * 3_600, 20 * 24 * 3_600] {
             let second = weeks - age;
