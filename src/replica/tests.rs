@@ -4,9 +4,7 @@ mod crowd;
 mod identity;
 mod settings;
 
-use std::time::Instant;
-
-use super::testing::{NOWHERE, Node};
+use super::testing::{NOWHERE, Node, eventually};
 use super::*;
 use crate::command::{Alarm, AlarmKind, CARD_LEVEL, Command, Write};
 use crate::error::Error;
@@ -15,16 +13,6 @@ use crate::service::Consistency;
 
 fn alone() -> Node {
     Node::start_alone(NOWHERE, |_| {})
-}
-
-/// Waits until `condition` holds.
-#[track_caller]
-fn eventually(condition: impl Fn() -> bool) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < until, "it never came true");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]

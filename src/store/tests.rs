@@ -50,10 +50,10 @@ fn small() -> EngineOptions {
 }
 
 /// A small generator whose run is repeatable from its seed.
-struct Dice(u64);
+pub(super) struct Dice(pub(super) u64);
 
 impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+    pub(super) fn roll(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -63,7 +63,7 @@ impl Dice {
 }
 
 /// The seed of `variable`, or one that no run had before.
-fn seed_of(variable: &str) -> u64 {
+pub(super) fn seed_of(variable: &str) -> u64 {
     std::env::var(variable).map_or_else(
         |_| std::collections::hash_map::RandomState::new().build_hasher().finish(),
         |seed| seed.parse().expect("the seed is a number"),

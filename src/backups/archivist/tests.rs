@@ -10,7 +10,7 @@ use crate::backups::revision_times::unix_ms;
 use crate::codec::Reader;
 use crate::command::Command;
 use crate::mvcc::EngineOptions;
-use crate::replica::testing::{NOWHERE, Node};
+use crate::replica::testing::{NOWHERE, Node, eventually};
 use crate::store::log_codec::read_entry;
 use crate::store::refounding::note_former;
 use crate::store::replay::{Until, replay};
@@ -34,15 +34,6 @@ fn alone() -> Node {
 
 fn write(node: &Node, value: &str) -> i64 {
     node.run(node.anyone().write(Command::put("k", value.to_owned()))).unwrap().revision
-}
-
-#[track_caller]
-fn eventually(mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < until, "it never came true");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// An archivist of a node that works only when it is told to.

@@ -4,7 +4,7 @@ use crate::service::{Caller, Consistency};
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvorum_backup::Verified;
 use tempfile::TempDir;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::command::Command;
 use crate::mvcc::{EngineOptions, Store};
-use crate::replica::testing::{NOWHERE, Node};
+use crate::replica::testing::{NOWHERE, Node, eventually};
 use crate::service::Credentials;
 
 fn alone() -> Node {
@@ -49,15 +49,6 @@ fn copies(node: &Node) -> usize {
     let entries = std::fs::read_dir(node.replica.store.snapshots().folder()).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.starts_with("unfinished-")).count()
-}
-
-#[track_caller]
-fn eventually(condition: impl Fn() -> bool) {
-    let until = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < until, "it never came true");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]

@@ -11,7 +11,6 @@ mod suite;
 mod throughput;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, Hasher as _};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -21,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::super::log_codec::{LeaderId, Payload};
 use super::super::log_db::LogDb;
+use super::super::tests::{Dice, seed_of};
 use super::*;
 use crate::command::Proposal;
 
@@ -97,29 +97,10 @@ fn open_with(dir: &Path, probe: impl Probe, fatal: FatalHook) -> RocksLogStore {
     RocksLogStore::open_with(dir, LogOptions::default(), fatal, probe).unwrap()
 }
 
-/// A small generator whose run is repeatable from its seed.
-struct Dice(u64);
-
 impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % sides
-    }
-
     fn draw(&mut self) -> Draw {
         Draw { kind: self.roll(256) as u8, a: self.roll(1 << 16) as u16, b: self.roll(1 << 16) as u16 }
     }
-}
-
-/// The seed of `variable`, or one that no run had before.
-fn seed_of(variable: &str) -> u64 {
-    std::env::var(variable).map_or_else(
-        |_| std::collections::hash_map::RandomState::new().build_hasher().finish(),
-        |seed| seed.parse().expect("the seed is a number"),
-    )
 }
 
 /// Numbers that [`Model::choose`] turns into an operation that makes sense.
