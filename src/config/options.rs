@@ -463,16 +463,10 @@ impl Serialize for Secret {
 }
 
 /// A number of bytes as people write it: plain, or with KiB, MiB or GiB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Into)]
 pub struct ByteSize(pub u64);
 
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-
-impl From<ByteSize> for u64 {
-    fn from(size: ByteSize) -> Self {
-        size.0
-    }
-}
 
 impl FromStr for ByteSize {
     type Err = String;

@@ -113,7 +113,7 @@ pub async fn receive(
     let SnapshotFrame::End { checksum } = frames.next().await? else {
         return Err(invalid("there is more than was announced"));
     };
-    if checksum != total.value() {
+    if checksum != u64::from(total) {
         return Err(invalid(
             "chunks are missing or out of order, or the announcement was damaged on the way",
         ));

@@ -235,7 +235,7 @@ impl ReadJob {
         if !Mutant::TakeOverUnread.is_awake() {
             finished?;
         }
-        self.send(&SnapshotFrame::End { checksum: total.value() }).await;
+        self.send(&SnapshotFrame::End { checksum: u64::from(total) }).await;
         Ok(())
     }
 
@@ -262,7 +262,7 @@ impl ReadJob {
 
 /// xxh3-64 over the begin frame and the chunks' checksums in order: whatever is
 /// missing, doubled, swapped or damaged on the way changes it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, derive_more::Into)]
 pub(super) struct Checksum(u64);
 
 impl Checksum {
@@ -273,10 +273,6 @@ impl Checksum {
 
     pub(super) fn add(&mut self, chunk: u64) {
         self.0 = XxHash3_64::oneshot_with_seed(self.0, &chunk.to_le_bytes());
-    }
-
-    pub(super) fn value(self) -> u64 {
-        self.0
     }
 }
 

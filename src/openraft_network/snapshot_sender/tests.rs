@@ -163,7 +163,7 @@ fn seal(frames: &mut [SnapshotFrame]) {
         match frame {
             SnapshotFrame::Begin { .. } => {}
             SnapshotFrame::Chunk { checksum, .. } => total.add(*checksum),
-            SnapshotFrame::End { checksum } => *checksum = total.value(),
+            SnapshotFrame::End { checksum } => *checksum = u64::from(total),
         }
     }
 }
