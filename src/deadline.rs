@@ -1,4 +1,4 @@
-//! The time by which a request must be answered.
+//! The time by which a request must be answered, and durations as plain numbers.
 
 use std::time::Duration;
 
@@ -21,4 +21,9 @@ impl Deadline {
     pub(crate) fn has_passed(self) -> bool {
         Instant::now() >= self.at
     }
+}
+
+/// The whole milliseconds of `duration`, as far as they fit.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

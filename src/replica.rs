@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
@@ -14,6 +13,7 @@ use openraft::{Config as RaftConfig, SnapshotPolicy};
 use crate::Raft;
 use crate::config::{Config, PeerEncoding};
 use crate::consensus::Consensus;
+use crate::deadline::millis;
 use crate::edge::gate::Gate;
 use crate::edge::inflight::InflightBytes;
 use crate::engine::EngineOptions;
@@ -271,7 +271,6 @@ async fn open_log(
 }
 
 fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     // The log waits for the archive, of which Raft knows nothing: the service has it purged then.
     let entries_to_keep = if config.archive.is_some() { u64::MAX } else { config.raft.log_entries_to_keep };
     #[cfg_attr(not(feature = "simulation"), expect(unused_mut, reason = "only a simulation spoils it"))]

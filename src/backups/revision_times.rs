@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use kvorum_archive::Mark;
 use parking_lot::Mutex;
 
+use crate::deadline::millis;
 use crate::store::data_dir::{ClusterId, write_atomically};
 use crate::tasks;
 
@@ -207,8 +208,7 @@ pub(super) async fn run(moments: Moments, state: impl Fn() -> Option<(Option<Clu
 /// Unix time in milliseconds, by a clock that may jump.
 #[expect(clippy::disallowed_methods, reason = "it is told to people, and no command depends on it")]
 pub(crate) fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+    millis(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
 /// The notes of which each is far enough from the one before for its age, and the last.

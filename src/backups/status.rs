@@ -13,6 +13,7 @@ use utoipa::ToSchema;
 use super::Backups;
 use super::listing::{Listing, Site};
 use super::revision_times::unix_ms;
+use crate::deadline::millis;
 use crate::metrics::Figures;
 
 /// The archive of the cluster, as the answering node knows it.
@@ -140,9 +141,8 @@ impl Backups {
 
     /// How long ago that was. As long as there is none, nothing has been archived since the node started.
     fn archive_lag_ms(&self, last_moment: Option<u64>) -> u64 {
-        let since_start = || u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let lag = |last| self.archivist.figures().lag_ms(last, unix_ms());
-        last_moment.map_or_else(since_start, lag)
+        last_moment.map_or_else(|| millis(self.started.elapsed()), lag)
     }
 
     /// The figures of the archive, if there is one.

@@ -24,6 +24,7 @@ use super::listing::Surveys;
 use super::revision_times::unix_ms;
 use crate::NodeId;
 use crate::consensus::view::View;
+use crate::deadline::millis;
 use crate::tasks::Handle;
 
 /// How often it is looked whether a test is due, in the time from one to the next.
@@ -125,8 +126,7 @@ impl Tester {
             bytes: 0,
             failure: None,
         };
-        let interval = u64::try_from(self.trial.site.config.check_interval.as_millis()).unwrap_or(u64::MAX);
-        let day = begun_ms / interval.max(1);
+        let day = begun_ms / millis(self.trial.site.config.check_interval).max(1);
         let Some(place) = archive.claim_check(day, &check).await? else { return Ok(true) };
         tracing::info!("the archive is being restored on this node, to prove it");
         match self.restore(newest.bytes).await {

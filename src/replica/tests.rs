@@ -4,6 +4,8 @@ mod crowd;
 mod identity;
 mod settings;
 
+use std::time::Duration;
+
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
 use crate::command::{Alarm, AlarmKind, CARD_LEVEL, Command, Write};

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
+use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::mvcc::{Lease, LeaseChange, Store};
 
@@ -238,10 +239,6 @@ impl Inner {
             self.by_expiry.remove(&(before.expires_at, id));
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::apply::Login;
+use crate::deadline::millis;
 
 /// How long a token is remembered that nobody uses, unless that is set.
 const TTL: Duration = Duration::from_secs(300);
@@ -104,10 +105,6 @@ fn make_room(tokens: &mut HashMap<Bytes, Entry>) {
     for (_, token) in by_use.into_iter().take(LEAVING) {
         tokens.remove(&token);
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use super::chain::{Chain, DAY_MS, Link};
 use super::copy::{self, Sent};
 use super::trouble::{Retry, Trouble};
 use crate::backups::revision_times::unix_ms;
+use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::tasks;
 
@@ -114,7 +115,7 @@ impl Archivist {
             }
             Chain::Unknown | Chain::Broken | Chain::Whole(_) => {}
         }
-        let keep_ms = u64::try_from(self.desk.options.keep.as_millis()).unwrap_or(u64::MAX);
+        let keep_ms = millis(self.desk.options.keep);
         // There is a copy a day at least. So a clock that is far ahead removes nothing that is wanted.
         let least = usize::try_from(keep_ms / DAY_MS + 1).unwrap_or(usize::MAX);
         match archive.prune(unix_ms().saturating_sub(keep_ms), least).await {

@@ -8,6 +8,7 @@ use kvorum_archive::Position;
 use parking_lot::Mutex;
 
 use super::LOOK;
+use crate::deadline::millis;
 
 /// How far the archive has come; shared by the archivist, which writes it, and all who tell of it.
 /// Nothing in it ever changes on a node without `backup_to`.
@@ -57,8 +58,7 @@ impl ArchiveFigures {
     pub(crate) fn lag_ms(&self, last_ms: u64, now_ms: u64) -> u64 {
         // Something may have come since the last look.
         let stood = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed().saturating_sub(LOOK));
-        let stood_ms = u64::try_from(stood.as_millis()).unwrap_or(u64::MAX);
-        now_ms.saturating_sub(last_ms).max(stood_ms)
+        now_ms.saturating_sub(last_ms).max(millis(stood))
     }
 }
 

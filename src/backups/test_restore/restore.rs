@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::backups::listing::Site;
 use crate::backups::revision_times::unix_ms;
+use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, Meter, Store};
 use crate::store::apply::{stored_rules, with_rules};
@@ -135,8 +136,7 @@ impl Trial {
     /// Looks whether the log has a hole. The restore needs what is behind the last copy of the state, and an
     /// operator may want what is before: all that has come since the last test is looked at.
     async fn trace(&self, archive: &Archive) -> Result<(), ArchiveError> {
-        let interval = u64::try_from(self.site.config.check_interval.as_millis()).unwrap_or(u64::MAX);
-        let since = unix_ms().saturating_sub(interval.saturating_mul(2));
+        let since = unix_ms().saturating_sub(millis(self.site.config.check_interval).saturating_mul(2));
         let bases = archive.bases().await?;
         let from = bases.iter().rfind(|base| base.begin.time_ms <= since).or(bases.first());
         match from {
