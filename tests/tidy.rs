@@ -366,7 +366,8 @@ fn files_of_a_folder_import_each_other_in_no_circle() {
 
 /// The name of the struct or enum that a line begins to define.
 fn defined_type(line: &str) -> Option<&str> {
-    let unqualified = if line.starts_with("pub") { line.split_once(' ')?.1 } else { line };
+    let visibility_end = if line.starts_with("pub(") { ") " } else { " " };
+    let unqualified = if line.starts_with("pub") { line.split_once(visibility_end)?.1 } else { line };
     unqualified.strip_prefix("struct ").or_else(|| unqualified.strip_prefix("enum ")).map(leading_name)
 }
 
