@@ -96,7 +96,7 @@ make_scratch() {
 
 checks() {
     step 'format' cargo fmt --all --check
-    step 'no circle of calls' scripts/shape.py
+    step 'no circle of calls, no large struct' scripts/shape.py
     step 'lints' quick clippy --workspace --all-targets --quiet -- -D warnings
 }
 

@@ -5,7 +5,8 @@
 
 It reads the source as text, so it follows a call only where the text tells the callee: a method of
 `self` or of a field of it, a method of a variable that is named like its type, a function that is
-imported. It fails if files of the service or its parts call each other in a circle.
+imported. It fails if files of the server call each other in a circle, or a struct has more than
+12 fields.
 """
 
 import re
@@ -14,8 +15,9 @@ import sys
 from pathlib import Path
 
 ROOT = Path(sys.argv[1] if len(sys.argv) > 1 else Path(__file__).parent.parent)
-# Their files can be read one after the other.
-IN_TURN = ("service", "upkeep", "backups", "leases", "members", "consensus", "local", "edge")
+# Each of these is one machine in several files, which are read together. The list may only shrink.
+EXEMPT = ("src/mvcc/", "src/watch/", "src/store/apply")
+MOST_FIELDS = 12
 COMMENT = {".rs": "//", ".js": "//", ".css": "/*", ".html": "<!--", ".sh": "#", ".py": "#"}
 IMPL = re.compile(r"^impl(?:<.*?>)? (?:[\w:<>]+ for )?(?:Arc<)?(\w+).*?\{\n(.*?)^\}", re.M | re.S)
 STRUCT = re.compile(r"^((?:#\[.*\n)*)(?:pub\S* )?struct (\w+)[^;{(]*\{\n((?s:.*?))^\}", re.M)
@@ -87,16 +89,18 @@ def main():
     print(f"lines of code: {sum(map(len, code.values()))}, of the server {sum(len(code[name]) for name in server)}")
     # A form in JSON has as many fields as its readers were promised.
     structs = [
-        (len(FIELD.findall(body)), f"{owner} ({name})")
+        (len(FIELD.findall(body)), owner, name)
         for name, text in server.items()
         for attributes, owner, body in STRUCT.findall(text)
         if "Serialize" not in attributes
     ]
-    print("largest structs:", *(f"\n  {count} {struct}" for count, struct in sorted(structs, reverse=True)[:12]))
+    print("largest structs:", *("\n  {} {} ({})".format(*struct) for struct in sorted(structs, reverse=True)[:12]))
     found = circles(dict(calls(server)))
     print("circles of calls:", *(f"\n  {len(circle)} {' '.join(circle)}" for circle in found))
-    if any(Path(name).parts[1] in IN_TURN for circle in found for name in circle):
-        sys.exit(f"files of {', '.join(IN_TURN)} must not call each other in a circle")
+    if any(not name.startswith(EXEMPT) for circle in found for name in circle):
+        sys.exit(f"files outside {', '.join(EXEMPT)} must not call each other in a circle")
+    if any(count > MOST_FIELDS and not name.startswith(EXEMPT) for count, _, name in structs):
+        sys.exit(f"structs outside {', '.join(EXEMPT)} must not have more than {MOST_FIELDS} fields")
 
 
 main()
