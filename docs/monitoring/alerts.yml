@@ -176,7 +176,7 @@ groups:
 
       - alert: KvorumOverloaded
         expr: |
-          sum by (job, instance, calls, reason) (rate(kvorum_calls_refused_total{reason!~"rate|user"}[5m])) > 0
+          sum by (job, instance, calls, reason) (rate(kvorum_calls_refused_total{reason!~"rate|user|streams|exports"}[5m])) > 0
         for: 10m
         labels:
           severity: warning

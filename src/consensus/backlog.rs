@@ -37,19 +37,23 @@ impl Backlog {
     /// # Errors
     /// When there are too many, or the node is stopping.
     pub(crate) fn add_own(&self) -> Result<SemaphorePermit<'_>, Error> {
-        self.own.take(1).map_err(|reason| self.refusal(reason))
-    }
-
-    /// The same for writes that another node has handed to this one.
-    pub(super) fn add_forwarded(&self, writes: usize) -> Result<SemaphorePermit<'_>, Error> {
-        self.forwarded.take(u32::try_from(writes).unwrap_or(u32::MAX)).map_err(|reason| self.refusal(reason))
-    }
-
-    fn refusal(&self, reason: NoPlace) -> Error {
-        match reason {
+        self.own.take(1).map_err(|reason| match reason {
             NoPlace::Taken => self.refusals.by(Bound::Backlog),
-            NoPlace::Stopping => Error::unavailable(format!("node {} is stopping", self.refusals.node)),
-        }
+            NoPlace::Stopping => self.stopping(),
+        })
+    }
+
+    /// The same for writes that another node has handed to this one. That node tries again, so that no call
+    /// counts as refused here.
+    pub(super) fn add_forwarded(&self, writes: usize) -> Result<SemaphorePermit<'_>, Error> {
+        self.forwarded.take(u32::try_from(writes).unwrap_or(u32::MAX)).map_err(|reason| match reason {
+            NoPlace::Taken => Error::overloaded(self.refusals.node, Bound::Backlog),
+            NoPlace::Stopping => self.stopping(),
+        })
+    }
+
+    fn stopping(&self) -> Error {
+        Error::unavailable(format!("node {} is stopping", self.refusals.node))
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -242,7 +242,7 @@ impl Gate {
             (label, self.places.taken(calls))
         });
         out.gauges("calls_in_progress", "Calls that are carried out, by their kind", taken);
-        self.refusals.figures(&[self.memory(), &self.streamed], out);
+        self.refusals.figures(out);
         if let Some(visits) = &self.visits {
             visits.figures(out);
         }

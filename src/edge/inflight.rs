@@ -11,7 +11,7 @@
 mod callers;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub use callers::{Holder, KnownHolder, SharedBytes, may_hold_more};
 
@@ -28,8 +28,6 @@ pub struct InflightBytes {
     whole: Option<Arc<Self>>,
     /// Whether the part is a caller's, who must leave some of the whole to others.
     is_callers: bool,
-    /// How often there was no room in these, or in a caller's share of them.
-    refused: AtomicU64,
 }
 
 impl InflightBytes {
@@ -49,7 +47,7 @@ impl InflightBytes {
     }
 
     fn within(whole: Option<Arc<Self>>, max: usize, is_callers: bool) -> Arc<Self> {
-        Arc::new(Self { held: AtomicUsize::new(0), max, whole, is_callers, refused: AtomicU64::new(0) })
+        Arc::new(Self { held: AtomicUsize::new(0), max, whole, is_callers })
     }
 
     /// Counts `bytes` more for a request that holds `own`; false, and nothing changed, if that is too much.
@@ -61,11 +59,9 @@ impl InflightBytes {
             && let Some(whole) = &self.whole
             && !may_hold_more(others(), whole.room())
         {
-            whole.refused.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         if !take(&self.held, bytes, self.max) {
-            self.refused.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         let fits = self.whole.as_ref().is_none_or(|whole| whole.grow(bytes, own));
@@ -120,11 +116,6 @@ impl InflightBytes {
         }
         let mut held = self.hold();
         held.grow(bytes).then(|| held.into())
-    }
-
-    /// How often there was no room.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
     }
 
     /// Bytes in flight.

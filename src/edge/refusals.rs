@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::bound::Bound;
-use super::inflight::InflightBytes;
 use crate::NodeId;
 use crate::config::CallKind;
 use crate::error::Error;
@@ -55,13 +54,12 @@ impl Refusals {
         }
     }
 
-    /// Adds the counts. Bytes are asked for in many places, so `memory` counts its refusals itself.
-    pub fn figures(&self, memory: &[&InflightBytes], out: &mut Figures) {
+    /// Adds the counts.
+    pub fn figures(&self, out: &mut Figures) {
         let counts = self.counts.iter().map(|(bound, calls, count)| {
             let calls = calls.map_or("requests", CallKind::name);
             let labels = vec![("calls", calls.to_owned()), ("reason", bound.name().to_owned())];
-            let of_memory = memory.iter().filter(|_| *bound == Bound::Memory).map(|bytes| bytes.refused());
-            (labels, count.get() + of_memory.sum::<u64>())
+            (labels, count.get())
         });
         out.counters("calls_refused", "Calls refused for the sake of others, by kind and bound", counts);
     }
@@ -74,23 +72,21 @@ mod tests {
 
     #[test]
     fn a_bound_has_one_name_in_the_error_the_metric_and_the_manual() {
-        let (refusals, memory) = (Refusals::new(7), InflightBytes::new(1));
+        let refusals = Refusals::new(7);
         let manual = include_str!("../../docs/operations.md");
         let (_, table) = manual.split_once("| bound | it means | do |\n| --- | --- | --- |\n").unwrap();
         let rows = table.lines().map_while(|row| row.split('`').nth(1));
         assert_eq!(rows.collect::<Vec<_>>(), Bound::ALL.map(Bound::name));
         for bound in Bound::ALL {
             let name = bound.name();
-            let calls = BY_KIND.contains(&bound).then_some(CallKind::Writes);
-            let error = if bound == Bound::Memory {
-                assert!(!memory.hold().grow(2));
-                Error::overloaded(7, bound)
+            let error = if BY_KIND.contains(&bound) {
+                refusals.because(bound, Some(CallKind::Writes), "no".to_owned(), Duration::ZERO)
             } else {
-                refusals.because(bound, calls, "no".to_owned(), Duration::ZERO)
+                refusals.by(bound)
             };
             assert!(error.to_string().contains(&format!("(bound: {name})")), "{error}");
             let mut figures = Figures::default();
-            refusals.figures(&[&memory], &mut figures);
+            refusals.figures(&mut figures);
             let text = figures.encode(Form::Classic);
             assert_eq!(text.matches(&format!(",reason=\"{name}\"}} 1\n")).count(), 1, "{name}\n{text}");
         }

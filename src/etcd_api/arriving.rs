@@ -24,6 +24,7 @@ use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
 use crate::edge::inflight::{Held, InflightBytes};
+use crate::edge::refusals::Refusals;
 
 /// Of the bytes of a call, so many are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;
@@ -35,14 +36,6 @@ const MANY_OPERATIONS: usize = 16_384;
 /// How long a client may send on before it learns that a call has ended.
 const UNDER_WAY: Duration = Duration::from_secs(1);
 
-/// The refusal of a request with `operations` that does not fit, as etcd words it.
-fn refused(operations: usize) -> Status {
-    if operations < MANY_OPERATIONS {
-        return too_many(Bound::Memory);
-    }
-    Status::invalid_argument("etcdserver: too many operations in txn request")
-}
-
 /// The bytes of one call; clones are the same call's.
 #[derive(Debug, Clone)]
 pub(super) struct CallBytes(Arc<Mutex<Counted>>);
@@ -51,12 +44,13 @@ pub(super) struct CallBytes(Arc<Mutex<Counted>>);
 struct Counted {
     all: usize,
     held: Held,
+    refusals: Refusals,
 }
 
 impl CallBytes {
     /// The bytes of a call that holds nothing yet, among all of `inflight`.
-    pub(super) fn of(inflight: &Arc<InflightBytes>) -> Self {
-        Self(Arc::new(Mutex::new(Counted { all: 0, held: inflight.hold() })))
+    pub(super) fn of(inflight: &Arc<InflightBytes>, refusals: &Refusals) -> Self {
+        Self(Arc::new(Mutex::new(Counted { all: 0, held: inflight.hold(), refusals: refusals.clone() })))
     }
 
     /// Counts `bytes` more until the call has ended; false if that is too much.
@@ -74,7 +68,16 @@ impl CallBytes {
     /// When that is too much.
     pub(super) fn reach(&self, bytes: usize) -> Result<(), Status> {
         let all = self.0.lock().all;
-        if bytes <= all || self.grow(bytes - all) { Ok(()) } else { Err(too_many(Bound::Memory)) }
+        if bytes <= all || self.grow(bytes - all) { Ok(()) } else { Err(self.refuse(0)) }
+    }
+
+    /// Refuses the call, which has `operations` and does not fit, as etcd words it.
+    pub(super) fn refuse(&self, operations: usize) -> Status {
+        if operations >= MANY_OPERATIONS {
+            return Status::invalid_argument("etcdserver: too many operations in txn request");
+        }
+        self.0.lock().refusals.count(Bound::Memory, None);
+        too_many(Bound::Memory)
     }
 }
 
@@ -157,7 +160,7 @@ impl Meter for Arriving {
         let operations = (self.count_operations)(data);
         self.operations += operations;
         let size = data.len().saturating_add(operations.saturating_mul(OPERATION_BYTES));
-        if bytes.grow(size) { Ok(()) } else { Err(Refusal(refused(self.operations)).into()) }
+        if bytes.grow(size) { Ok(()) } else { Err(Refusal(bytes.refuse(self.operations)).into()) }
     }
 }
 
@@ -227,7 +230,7 @@ impl<B> Weighed<B> {
         let whole = self.whole.split().freeze();
         let operations = operations_in_txn(whole.get(PREFIX_BYTES..).unwrap_or_default());
         let fits = self.bytes.grow(operations.saturating_mul(OPERATION_BYTES));
-        if fits { Ok(Frame::data(whole)) } else { Err(refused(operations)) }
+        if fits { Ok(Frame::data(whole)) } else { Err(self.bytes.refuse(operations)) }
     }
 }
 
@@ -280,7 +283,7 @@ mod tests {
     use super::*;
 
     async fn weighed(sent: Body, inflight: &Arc<InflightBytes>, most: usize) -> Result<Bytes, Status> {
-        let bytes = CallBytes::of(inflight);
+        let bytes = CallBytes::of(inflight, &Refusals::new(1));
         let arriving = Arriving::protobuf(sent, bytes.clone());
         let prompt = PromptBody::new(arriving, Duration::from_secs(10));
         Ok(Weighed::new(prompt, bytes, most).collect().await?.to_bytes())
@@ -317,14 +320,15 @@ mod tests {
     #[tokio::test]
     async fn what_arrives_counts_until_the_call_has_ended_and_no_more_than_fits() {
         let inflight = InflightBytes::new(100_000);
-        let bytes = CallBytes::of(&inflight);
+        let bytes = CallBytes::of(&inflight, &Refusals::new(1));
         let small = Arriving::protobuf(parts(vec![vec![0; UNCOUNTED_BYTES]]), bytes.clone());
         small.collect().await.unwrap();
         assert_eq!(inflight.held(), 0);
         let more = Arriving::protobuf(parts(vec![vec![0; 50_000]; 2]), bytes.clone());
         more.collect().await.unwrap();
         assert_eq!(inflight.held(), 100_000);
-        let other = Arriving::protobuf(parts(vec![vec![0; 5_000]]), CallBytes::of(&inflight));
+        let other =
+            Arriving::protobuf(parts(vec![vec![0; 5_000]]), CallBytes::of(&inflight, &Refusals::new(1)));
         let refusal = other.collect().await.unwrap_err();
         assert_eq!(refusal.downcast::<Refusal>().unwrap().0.code(), Code::ResourceExhausted);
         drop(bytes);
@@ -337,7 +341,7 @@ mod tests {
         let messages = [10, 60_000, 0, 50_000].map(|length| framed(&vec![7; length])).concat();
         for length in [1, 4, 5, 7, 4_096, messages.len()] {
             let sent = parts(messages.chunks(length).map(<[u8]>::to_vec).collect());
-            let mut streamed = Streamed::new(sent, CallBytes::of(&inflight));
+            let mut streamed = Streamed::new(sent, CallBytes::of(&inflight, &Refusals::new(1)));
             let mut arrived = Vec::new();
             while let Some(frame) = streamed.frame().await {
                 arrived.extend_from_slice(frame.unwrap().data_ref().unwrap());
@@ -347,12 +351,13 @@ mod tests {
         }
         // Only what has come of a message that is not whole.
         let begun = |bytes| parts(vec![framed(&vec![7; 90_000])[..bytes].to_vec()]);
-        let mut announced = Streamed::new(begun(PREFIX_BYTES), CallBytes::of(&inflight));
+        let mut announced = Streamed::new(begun(PREFIX_BYTES), CallBytes::of(&inflight, &Refusals::new(1)));
         announced.frame().await.unwrap().unwrap();
         assert_eq!(inflight.held(), 0);
-        let mut held = Streamed::new(begun(60_000), CallBytes::of(&inflight));
+        let mut held = Streamed::new(begun(60_000), CallBytes::of(&inflight, &Refusals::new(1)));
         held.frame().await.unwrap().unwrap();
-        let refusal = Streamed::new(begun(60_000), CallBytes::of(&inflight)).frame().await.unwrap();
+        let refusal =
+            Streamed::new(begun(60_000), CallBytes::of(&inflight, &Refusals::new(1))).frame().await.unwrap();
         assert_eq!(refusal.unwrap_err().code(), Code::ResourceExhausted);
         drop(held);
         assert_eq!(inflight.held(), 0);
@@ -362,8 +367,14 @@ mod tests {
     async fn objects_and_lists_in_json_count_for_what_they_may_become() {
         let inflight = InflightBytes::new(1 << 20);
         let json = |count: usize| parts(vec![b"{},".repeat(count)]);
-        Arriving::json(json(1_000), Some(CallBytes::of(&inflight))).collect().await.unwrap();
-        Arriving::json(json(10_000), Some(CallBytes::of(&inflight))).collect().await.unwrap_err();
+        Arriving::json(json(1_000), Some(CallBytes::of(&inflight, &Refusals::new(1))))
+            .collect()
+            .await
+            .unwrap();
+        Arriving::json(json(10_000), Some(CallBytes::of(&inflight, &Refusals::new(1))))
+            .collect()
+            .await
+            .unwrap_err();
         Arriving::json(json(10_000), None).collect().await.unwrap();
         assert_eq!(inflight.held(), 0);
     }

@@ -154,7 +154,7 @@ impl Interceptor {
 
     /// The requests of a stream, counted.
     fn streamed(&self, body: Body) -> Body {
-        Body::new(Streamed::new(body, CallBytes::of(&self.gate().streamed)))
+        Body::new(Streamed::new(body, CallBytes::of(&self.gate().streamed, &self.gate().refusals)))
     }
 
     /// Counts `body` as it arrives, and gives it up if it stalls: a call that never ends to arrive
@@ -243,11 +243,11 @@ impl Service<Request<Body>> for Interceptor {
         let leader = self.check_leader(streams, request.headers());
         let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
         let connection = envelope.connection.clone();
-        let inflight = self.gate().memory_of(envelope.client.holder());
+        let (inflight, refusals) = (self.gate().memory_of(envelope.client.holder()), &self.gate().refusals);
         let mut call = self.begin(method.map_or(OTHER, |method| method.path), streams, envelope);
         let admitted = self.admit(&mut call, streams, envelope).and(leader);
-        match admitted.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(|| too_many(Bound::Memory)))
-        {
+        let no_room = || CallBytes::of(inflight, refusals).refuse(0);
+        match admitted.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(no_room)) {
             Ok(head) => envelope.head = head,
             Err(status) => {
                 call.code = Some(status.code());
@@ -257,8 +257,8 @@ impl Service<Request<Body>> for Interceptor {
         let deadline = deadline(request.headers());
         let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
-        let bytes = has_one_request.then(|| CallBytes::of(inflight));
-        let remade = (self.is_inner && streams).then(|| inflight.hold());
+        let bytes = has_one_request.then(|| CallBytes::of(inflight, refusals));
+        let remade = (self.is_inner && streams).then(|| (inflight.hold(), refusals.clone()));
         let (name, is_inner) = (call.name, self.is_inner);
         let is_gzip = take_gzip(request.headers_mut());
         let answer = self.shared.services.call(request.map(|body| match &bytes {
@@ -284,7 +284,7 @@ impl Service<Request<Body>> for Interceptor {
                     return body;
                 }
                 let body = match remade {
-                    Some(held) => Body::new(Remade::new(body, held)),
+                    Some((held, refusals)) => Body::new(Remade::new(body, held, refusals)),
                     None => body,
                 };
                 let answering = connection.as_ref().filter(|_| !streams).map(Connection::answer);
@@ -506,7 +506,7 @@ mod tests {
             (b"\x01\0\0\0\x04\0\0\0\0", Code::Internal, "failed to decompress"),
         ] {
             for name in ["/etcdserverpb.KV/Put", TXN] {
-                let bytes = CallBytes::of(interceptor.gate().memory());
+                let bytes = CallBytes::of(interceptor.gate().memory(), &interceptor.gate().refusals);
                 let arriving = interceptor.arriving(name, Body::new(Full::from(sent)), true, &bytes);
                 let refusal = arriving.collect().await.unwrap_err();
                 assert!(refusal.code() == code && refusal.message().contains(message), "{refusal:?}");

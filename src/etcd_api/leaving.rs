@@ -18,6 +18,7 @@ use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
 use crate::edge::inflight::{AnswerBytes, Held, UNCOUNTED_ANSWER_BYTES};
+use crate::edge::refusals::Refusals;
 use crate::edge::stall::{SLICE, StallGuard};
 
 /// The calls that change nothing and may have long answers.
@@ -26,9 +27,9 @@ const READS: [&str; 3] =
 
 /// The end of a call of `method` whose answer does not fit. Nobody may take a write that was
 /// carried out for refused.
-pub(super) fn unanswered(method: &str) -> Status {
+pub(super) fn unanswered(method: &str, bytes: &CallBytes) -> Status {
     if READS.contains(&method) {
-        too_many(Bound::Memory)
+        bytes.refuse(0)
     } else {
         Status::data_loss(
             "the call was carried out, but its answer is not available: too much is in flight to hold it",
@@ -143,7 +144,7 @@ where
             && let Some(bytes) = &self.bytes
         {
             if !bytes.grow(data.len().saturating_sub(self.counted.count())) {
-                return Poll::Ready(Some(trailers(&unanswered(self.method))));
+                return Poll::Ready(Some(trailers(&unanswered(self.method, bytes))));
             }
             self.is_counted = true;
             if self.guard.is_none() {
@@ -173,6 +174,7 @@ where
 /// its client takes as long as it likes, so it counts until the next one is asked for.
 pub(super) struct Remade {
     held: Held,
+    refusals: Refusals,
     /// Bytes of the message under way that are still to come.
     left: usize,
     is_long: bool,
@@ -180,8 +182,8 @@ pub(super) struct Remade {
 
 impl Remade {
     /// The stream `body`, which counts as `held`.
-    pub(super) fn new<B>(body: B, held: Held) -> Metered<B, Self> {
-        Metered { body, meter: Self { held, left: 0, is_long: false } }
+    pub(super) fn new<B>(body: B, held: Held, refusals: Refusals) -> Metered<B, Self> {
+        Metered { body, meter: Self { held, refusals, left: 0, is_long: false } }
     }
 }
 
@@ -211,7 +213,11 @@ impl Meter for Remade {
             self.left -= now.len();
             data = rest;
         }
-        if long == 0 || self.held.grow(long) { Ok(()) } else { Err(too_many(Bound::Memory)) }
+        if long == 0 || self.held.grow(long) {
+            return Ok(());
+        }
+        self.refusals.count(Bound::Memory, None);
+        Err(too_many(Bound::Memory))
     }
 }
 
@@ -230,8 +236,13 @@ mod tests {
         let inflight = InflightBytes::new(1 << 20);
         let answer =
             || Body::new(Full::new(Bytes::from(vec![7; 3 * SLICE + 1])).map_err(|never| match never {}));
-        let mut leaving =
-            Leaving::new(answer(), READS[0], Some(CallBytes::of(&inflight)), AnswerBytes::default(), None);
+        let mut leaving = Leaving::new(
+            answer(),
+            READS[0],
+            Some(CallBytes::of(&inflight, &Refusals::new(1))),
+            AnswerBytes::default(),
+            None,
+        );
         let mut sizes = Vec::new();
         while let Some(frame) = leaving.frame().await {
             sizes.push(frame.unwrap().into_data().unwrap().len());
@@ -245,7 +256,7 @@ mod tests {
         let mut short = Leaving::new(
             parts(vec![vec![0; UNCOUNTED_ANSWER_BYTES]]),
             READS[0],
-            Some(CallBytes::of(&inflight)),
+            Some(CallBytes::of(&inflight, &Refusals::new(1))),
             AnswerBytes::default(),
             None,
         );
@@ -259,7 +270,7 @@ mod tests {
     async fn what_an_answer_was_made_of_goes_on_counting_for_it_and_not_twice() {
         let inflight = InflightBytes::new(4 * SLICE);
         let counted = inflight.hold_answer(3 * SLICE).unwrap();
-        let bytes = Some(CallBytes::of(&inflight));
+        let bytes = Some(CallBytes::of(&inflight, &Refusals::new(1)));
         let body = parts(vec![vec![0; 3 * SLICE + 100]]);
         let mut leaving = Leaving::new(body, READS[0], bytes, counted, None);
         assert_eq!(inflight.held(), 3 * SLICE);
@@ -279,7 +290,7 @@ mod tests {
         let (long, short) = (framed(&vec![7; 2 * SLICE]), framed(b"short"));
         let sent = vec![long[..SLICE].to_vec(), [&long[SLICE..], &short].concat(), short, long];
         let sizes: Vec<_> = sent.iter().map(Vec::len).collect();
-        let mut remade = Remade::new(parts(sent), inflight.hold());
+        let mut remade = Remade::new(parts(sent), inflight.hold(), Refusals::new(1));
         let mut held = Vec::new();
         while let Some(frame) = remade.frame().await {
             held.push((frame.unwrap().into_data().unwrap().len(), inflight.held()));
@@ -288,7 +299,8 @@ mod tests {
         assert_eq!(held, [(sizes[0], SLICE), (sizes[1], whole), (sizes[2], 0), (sizes[3], whole)]);
         assert_eq!(inflight.held(), 0);
 
-        let mut remade = Remade::new(parts(vec![framed(&vec![7; 4 * SLICE])]), inflight.hold());
+        let mut remade =
+            Remade::new(parts(vec![framed(&vec![7; 4 * SLICE])]), inflight.hold(), Refusals::new(1));
         assert_eq!(remade.frame().await.unwrap().unwrap_err().code(), Code::ResourceExhausted);
         assert_eq!(inflight.held(), 0);
     }
@@ -310,7 +322,7 @@ mod tests {
         let inflight = InflightBytes::new(SLICE);
         for (method, code) in [(READS[0], Code::ResourceExhausted), ("/etcdserverpb.KV/Put", Code::DataLoss)]
         {
-            let bytes = Some(CallBytes::of(&inflight));
+            let bytes = Some(CallBytes::of(&inflight, &Refusals::new(1)));
             let mut leaving =
                 Leaving::new(parts(vec![vec![0; 2 * SLICE]]), method, bytes, AnswerBytes::default(), None);
             let frame = leaving.frame().await.unwrap().unwrap();

@@ -222,12 +222,12 @@ impl EtcdApi {
     {
         let Envelope { client, connection, .. } = Envelope::of(request.extensions());
         let (gate, connection) = (self.calls.gate(), connection.clone());
-        let bytes = CallBytes::of(gate.memory_of(client.holder()));
+        let bytes = CallBytes::of(gate.memory_of(client.holder()), &gate.refusals);
         let method = method_at(request.uri().path());
         let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
-            let unfinished = CallBytes::of(&gate.streamed);
+            let unfinished = CallBytes::of(&gate.streamed, &gate.refusals);
             gateway = gateway.counting(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
         }
         let name = method.map_or("", |method| method.path);
@@ -240,7 +240,7 @@ impl EtcdApi {
             Ok(if bytes.grow(usize::try_from(size).unwrap_or(usize::MAX)) {
                 response.map(|body| Body::new(Leaving::counted(body, name, bytes, connection)))
             } else {
-                gateway::failed(&leaving::unanswered(name))
+                gateway::failed(&leaving::unanswered(name, &bytes))
             })
         })
     }

@@ -17,7 +17,6 @@ use super::error::{ErrorAnswer, Failure};
 use super::paced;
 use super::query::CONSISTENCY;
 use crate::command::Command;
-use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::mvcc::{Page, RangeQuery};
 use crate::service::{Caller, Consistency};
@@ -171,7 +170,7 @@ impl Rest {
         self.permit.held.shrink(std::mem::take(&mut self.excess));
         let excess = text.len().saturating_sub(COUNTED_BYTES);
         if excess > 0 && !self.permit.held.grow(excess) {
-            return Err(Error::overloaded(self.caller.node_id(), Bound::Memory).into());
+            return Err(self.caller.no_memory().into());
         }
         self.excess = excess;
         Ok(())

@@ -26,7 +26,6 @@ use super::place;
 use super::query::{self, Query};
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
-use crate::edge::bound::Bound;
 use crate::edge::gate::Api;
 use crate::edge::inflight::Held;
 use crate::edge::pool::Permit;
@@ -185,17 +184,7 @@ impl Call {
 
     /// Counts `bytes` as held by the request of `permit`.
     pub(super) fn hold(&self, permit: &mut RequestPermit, bytes: usize) -> Result<(), Failure> {
-        if permit.held.grow(bytes) { Ok(()) } else { Err(self.overloaded()) }
-    }
-
-    /// The refusal of a call whose bytes have found no room.
-    pub(super) fn overloaded(&self) -> Failure {
-        Error::overloaded(self.caller.node_id(), Bound::Memory).into()
-    }
-
-    /// Refuses the call, which does not fit into `bound`.
-    pub(super) fn refuse(&self, bound: Bound) -> Error {
-        self.shared.service.gate.refusals.by(bound)
+        if permit.held.grow(bytes) { Ok(()) } else { Err(self.caller.no_memory().into()) }
     }
 
     /// The query's parameters, of which the route takes `allowed`.

@@ -48,16 +48,29 @@ pub(super) async fn json_answer(
     call: &Call,
     permit: RequestPermit,
     response: &mut HttpResponseBuilder,
-    Source { bytes, counted }: Source,
+    source: Source,
     write: impl FnOnce(&mut CountedJson) -> serde_json::Result<()> + Send + 'static,
 ) -> Result<HttpResponse, Failure> {
+    try_json_answer(call, permit, response, source, write)
+        .await
+        .ok_or_else(|| call.caller().no_memory().into())
+}
+
+/// The same for a call that can't be refused any more; `None` if the answer does not fit.
+pub(super) async fn try_json_answer(
+    call: &Call,
+    permit: RequestPermit,
+    response: &mut HttpResponseBuilder,
+    Source { bytes, counted }: Source,
+    write: impl FnOnce(&mut CountedJson) -> serde_json::Result<()> + Send + 'static,
+) -> Option<HttpResponse> {
     let mut json = CountedJson { bytes: Vec::new(), counted: 0, permit };
     let written = offload(bytes, move || write(&mut json).map(|()| json)).await;
     // All that is answered has a JSON form, so that only counting can fail.
-    let CountedJson { bytes, mut permit, .. } = written.map_err(|_| call.overloaded())?;
+    let CountedJson { bytes, mut permit, .. } = written.ok()?;
     permit.held.shrink(counted);
     let response = response.content_type(ContentType::json());
-    Ok(held(&call.request, call.shared.stall, response, bytes.into(), permit))
+    Some(held(&call.request, call.shared.stall, response, bytes.into(), permit))
 }
 
 /// The size of the parts that an answer in JSON is made of.

@@ -352,18 +352,14 @@ pub(super) async fn txn(mut call: Call) -> Result<HttpResponse, Failure> {
     }
     // Once something was written, "overloaded" would say that nothing was.
     let is_read_only = txn.is_read_only();
-    let unheld = |failure| {
-        if is_read_only {
-            return failure;
-        }
-        Error::AnswerLost { revision, reason: "too much is in flight to hold it" }.into()
-    };
+    let lost = Error::AnswerLost { revision, reason: "too much is in flight to hold it" };
     let source = paced::Source { bytes: done.item_bytes(0), counted: 0 };
     let write = move |json: &mut CountedJson| {
         let results = results_of(&txn, &done);
         json.write_all_of(&TxnAnswer { revision, succeeded: done.succeeded, results })
     };
-    paced::json_answer(&call, permit, &mut HttpResponse::Ok(), source, write).await.map_err(unheld)
+    let answer = paced::try_json_answer(&call, permit, &mut HttpResponse::Ok(), source, write).await;
+    Ok(answer.ok_or_else(|| if is_read_only { call.caller().no_memory() } else { lost })?)
 }
 
 /// Tells whether what was done has the form of `txn`.

@@ -217,7 +217,7 @@ async fn begin(call: &Call) -> Result<HttpResponse, Failure> {
     let mut session = call.caller().watches().with_messages_of(EVENT_BYTES_AHEAD);
     session.create(WatchRequest { from: Some(from), ..wish }).await.map_err(|refusal| match refusal {
         NotWatched::Refused(WatchRefusal::DuplicateId | WatchRefusal::TooMany { .. }) => {
-            call.refuse(Bound::Streams)
+            Error::overloaded(call.caller().node_id(), Bound::Streams)
         }
         NotWatched::Failed(error) => error,
     })?;

@@ -294,9 +294,14 @@ impl Caller {
         }
     }
 
+    /// Refuses its call, whose bytes have found no room among those in flight.
+    pub fn no_memory(&self) -> Error {
+        self.service.gate.refusals.by(Bound::Memory)
+    }
+
     fn too_much(&self, bytes: usize) -> Error {
         let own = self.visit.as_ref().and_then(|visit| visit.no_room(bytes));
-        own.unwrap_or_else(|| Error::overloaded(self.node_id(), Bound::Memory))
+        own.unwrap_or_else(|| self.no_memory())
     }
 
     /// Whether it has said who it is, be it true or not.

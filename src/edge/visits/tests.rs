@@ -186,7 +186,7 @@ fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
     let _third = asks(GRPC, &bob).unwrap();
     assert!(asks(GRPC, &bob).is_err());
     let mut figures = Figures::default();
-    refusals.figures(&[], &mut figures);
+    refusals.figures(&mut figures);
     let text = figures.encode(crate::metrics::Form::Classic);
     assert!(text.contains("reason=\"user\"} 2\n"), "{text}");
 }

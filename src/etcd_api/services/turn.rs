@@ -22,7 +22,9 @@ use tonic::Status;
 
 use super::{Context, status};
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
+use crate::edge::bound::Bound;
 use crate::error::Error;
+use crate::etcd_api::refusals::refused_by;
 use crate::etcd_api::waiting::Waiting;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
 use crate::service::{Caller, Consistency, NotWatched};
@@ -367,7 +369,9 @@ fn names(item: Option<&KeyValue>, key: &Bytes) -> bool {
 
 pub(super) fn refused(error: &NotWatched) -> Status {
     match error {
-        NotWatched::Refused(refusal) => Status::resource_exhausted(format!("etcdserver: {refusal}")),
+        NotWatched::Refused(refusal) => {
+            refused_by(Bound::Streams, Status::resource_exhausted(format!("etcdserver: {refusal}")))
+        }
         NotWatched::Failed(error) => status::of_turn(error),
     }
 }

@@ -354,6 +354,11 @@ fn an_answer_that_is_too_much_never_hides_that_something_was_written() {
     let details = t.call("POST", "/v1/txn", removing).error(409, "answer_lost");
     assert_eq!(details, json!({"revision": 5}));
     assert_eq!(t.value(b"a"), None);
+    assert_eq!(
+        t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="memory"}"#),
+        1,
+        "the read alone"
+    );
     assert_eq!(t.call("POST", "/v1/txn", reading).status, 200, "nothing stayed counted");
 }
 

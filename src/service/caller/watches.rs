@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::Caller;
 use crate::access::{AccessRefusal, Author};
 use crate::config::CallKind;
+use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::watch::{ALL_WATCHERS, CancelReason, WatchMessage, WatchRefusal, WatchRequest, WatchSession};
@@ -79,7 +80,11 @@ impl Watches {
             }
         }
         let _place = self.caller.enter(CallKind::Watches, self.author.as_ref().unwrap_or(&Author::Anyone))?;
-        Ok(self.session.create(request)?)
+        let created = self.session.create(request);
+        if let Err(WatchRefusal::TooMany { .. }) = created {
+            self.caller.service.gate.refusals.count(Bound::Streams, None);
+        }
+        Ok(created?)
     }
 
     fn why_forbidden(&self, keys: &KeyRange) -> Option<AccessRefusal> {
