@@ -210,6 +210,7 @@ fn tell_rot(entry: &ledger::Rotten, account: &Account) {
 fn conclude(ran: Ran, ledger: Option<&Path>) -> Result<bool> {
     show(&ran);
     if let Some(path) = ledger {
+        anyhow::ensure!(!ran.had_lying_disks, "a run with lying disks does not belong in a ledger");
         ledger::append(path, ran.entry)?;
         ran.restored.map(|restored| ledger::append_restored(path, restored)).transpose()?;
     }

@@ -62,6 +62,9 @@ pub struct Options {
     pub commit: String,
 }
 
+/// The end of the command of a run whose disks lie.
+pub(crate) const LYING_DISKS: &str = " --lying-disks";
+
 /// One run, with all that the options leave open decided.
 #[derive(Debug)]
 pub struct Plan<'o> {
@@ -86,7 +89,7 @@ impl Options {
         let names = if self.faults.is_empty() { vec!["all".to_owned()] } else { self.faults.clone() };
         let mut faults = Fault::select(&names)?;
         // Apart from the draw of the nodes, which they must not follow.
-        let is_guarded = Dice::new(!seed).fork().chance(50);
+        let is_guarded = self.each.is_some() || Dice::new(!seed).fork().chance(50);
         let is_only = |name| matches!(faults.as_slice(), [fault] if fault.name == name);
         let has_users = self.users.unwrap_or(is_guarded || is_only("take-right"));
         let has_tls = self.tls.unwrap_or(is_guarded || is_only("replace-certificate"));
@@ -99,7 +102,7 @@ impl Options {
             names.join(",")
         );
         command.extend(self.each.map(|times| format!(" --each {times}")));
-        command.extend(self.lying_disks.then_some(" --lying-disks"));
+        command.extend(self.lying_disks.then_some(LYING_DISKS));
         let date = ledger::date().context("cannot ask `date` for the date")?;
         let (commit, mutant) = (self.commit.clone(), mutant.map(str::to_owned));
         let facts = Run { commit, date, nodes: nodes as usize, seed, duration: 0, command, mutant };

@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
 use crate::fault::Nemesis;
 use crate::history::{History, NodeState};
 use crate::ledger::{Entry, KINDS, Restored};
-use crate::options::Plan;
+use crate::options::{LYING_DISKS, Plan};
 use crate::record::Clock;
 use crate::report::{self, Check, Problem, Run, Verdict};
 use crate::restores::Restorer;
@@ -48,6 +48,8 @@ pub struct Ran {
     pub page: PathBuf,
     /// Faults that this machine does not allow, with how often they were drawn.
     pub skipped: Vec<(&'static str, u64)>,
+    /// True if its disks lied, so that it says nothing of the server.
+    pub had_lying_disks: bool,
 }
 
 /// The content of a run's folder besides the history.
@@ -183,8 +185,8 @@ async fn inflict(
         return nemesis.run(cluster, until, dice).await;
     };
     for fault in plan.faults.iter().flat_map(|fault| std::iter::repeat_n(*fault, times)) {
-        nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
-        say(&format!("{}: recovered", fault.name));
+        let is_done = nemesis.inflict(cluster, fault, &mut dice.fork()).await?;
+        say(&format!("{}: {}", fault.name, if is_done { "recovered" } else { "skipped" }));
     }
     say(&format!("ends that faults allowed: {:?}", cluster.allowed_ends));
     Ok(())
@@ -226,7 +228,8 @@ async fn conclude(
     let restored = restored_of(&run, &history, &verdict);
     let page = folder.join("report.html");
     write(&page, report::page(&run, &history, &mishaps, &verdict).as_bytes())?;
-    Ok(Ran { verdict, entry, restored, page, skipped })
+    let had_lying_disks = run.command.ends_with(LYING_DISKS);
+    Ok(Ran { verdict, entry, restored, page, skipped, had_lying_disks })
 }
 
 fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use kvorum_rig::dice::Dice;
 
 use super::act::Ongoing;
@@ -13,7 +13,7 @@ use super::plan::{Act, Plan};
 use super::{Fault, Overlap};
 use crate::cluster::{Cluster, Settings};
 use crate::timeline::Mishap;
-use crate::workload::demands::Demand;
+use crate::workload::demands::{Demand, Scene};
 use crate::workload::{Recorded, Shared};
 
 /// How often it is looked what is due.
@@ -103,13 +103,23 @@ impl Nemesis {
         self.end(cluster).await
     }
 
-    /// Does one fault, makes everything whole and waits until the cluster has recovered.
-    pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<()> {
+    /// Does one fault, makes everything whole and waits until each node carries writes out again. False if
+    /// the fault can't be done on this machine.
+    ///
+    /// # Errors
+    /// When the cluster does not recover, or the fault has left a problem.
+    pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<bool> {
         let plan = draw::plan(fault, cluster.settings.nodes as usize, dice);
+        let is_done = is_possible(&plan, &cluster.settings);
         let until = Instant::now() + plan.length() + RECOVERY_LIMIT;
         let round = Round { plans: vec![(Duration::ZERO, plan)], rest: Some(Duration::ZERO) };
         self.play(cluster, round, until).await?;
-        self.end(cluster).await
+        self.end(cluster).await?;
+        let (nodes, shared) = (cluster.endpoints().borrow().clone(), Arc::clone(&self.shared));
+        let scene = Scene { nodes, shared, safe_revision: None, dice: dice.fork() };
+        self.recorded.take_in(Demand::PromptWrites { keys: dice.next() }.look(scene).await.recorded);
+        let problem = self.recorded.broken.first().or(cluster.problems.first());
+        problem.map_or(Ok(is_done), |problem| Err(anyhow!("after {}: {problem}", fault.name)))
     }
 
     async fn play(&mut self, cluster: &mut Cluster, round: Round, until: Instant) -> Result<()> {
