@@ -1,6 +1,6 @@
 //! All flags that etcd has had from 3.4 to 3.7, and what becomes of each here.
 
-use super::Refusal;
+use super::refusal::Refusal;
 use super::urls::{Url, parse_urls};
 
 /// The values that a flag takes.

@@ -10,6 +10,7 @@
 
 mod file;
 mod flags;
+mod refusal;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use self::flags::{FLAGS, Fate, Flag, Kind};
+pub use self::refusal::Refusal;
 pub use self::settings::Launch;
 use crate::config::ServeArgs;
 
@@ -40,26 +42,6 @@ pub enum Told {
     Run(Box<Launch>),
     /// This is to be printed, and nothing else happens.
     Print(String),
-}
-
-/// Why no node can be started.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Refusal {
-    /// The exit code of the process: 2 for flags that can't be read, 1 for all else.
-    pub code: u8,
-    /// The fault. Programs compare these texts, so they are etcd's where etcd has one.
-    pub message: String,
-}
-
-impl Refusal {
-    fn usage(message: impl Into<String>) -> Self {
-        Self { code: 2, message: message.into() }
-    }
-
-    fn failure(message: impl Into<String>) -> Self {
-        Self { code: 1, message: message.into() }
-    }
 }
 
 /// Reads the options in `arguments`, without the name of the program, and in the variables of `environment`;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use super::Refusal;
+use super::refusal::Refusal;
 use crate::config::{Entrance, ListenAddr};
 
 /// How a place is spoken to.

@@ -4,6 +4,7 @@
 //! with the last id that it saw goes on behind it. The stream is made at the pace of the client
 //! that reads it; what a slow one has not read waits in the hub, which bounds it.
 
+mod event;
 mod text;
 
 use std::pin::Pin;
@@ -19,19 +20,18 @@ use serde::Serialize;
 use tokio::time::{Instant, Sleep};
 use utoipa::ToSchema;
 
+use self::event::EventBody;
 use self::text::{Changes, write_json};
 use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
-use super::kv::{InBase64, Item, text_or_base64};
 use super::paced;
 use super::query::Query;
 use crate::edge::bound::Bound;
 use crate::edge::visits::Visit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::mvcc::ChangeKind;
 use crate::service::{Consistency, Contact, NotWatched, Watches};
-use crate::watch::{CancelReason, WatchEvent, WatchMessage, WatchRefusal, WatchRequest};
+use crate::watch::{CancelReason, WatchMessage, WatchRefusal, WatchRequest};
 
 /// After what silence a comment is sent, which keeps proxies from closing the connection.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
@@ -58,60 +58,6 @@ pub(super) struct ChangeMessage<'a> {
     revision: i64,
     /// Its changes of the keys that are watched, in their order.
     events: Vec<EventBody<'a>>,
-}
-
-/// A change of a key.
-#[derive(Serialize, ToSchema)]
-#[serde(tag = "type", rename_all = "lowercase")]
-pub(super) enum EventBody<'a> {
-    /// It was set.
-    Put {
-        /// The key as it is since.
-        #[serde(flatten)]
-        item: Item<'a>,
-        /// The key as it was before, if that was asked for, is known and was anything.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        previous: Option<Item<'a>>,
-    },
-    /// It was removed.
-    Delete {
-        /// The key, if it is UTF-8.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        key: Option<&'a str>,
-        /// The key in base64, if it is not UTF-8.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>)]
-        key_base64: Option<InBase64<'a>>,
-        /// The revision that removed it.
-        mod_revision: i64,
-        /// The key as it was before, if that was asked for and is known.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        previous: Option<Item<'a>>,
-    },
-}
-
-impl<'a> EventBody<'a> {
-    fn of(event: &'a WatchEvent) -> Self {
-        let previous = event.previous().map(|record| Item::of_parts(event.key(), record, false));
-        Self::with(event, previous, false)
-    }
-
-    /// The event without what may be long: values, and the key as it was before.
-    fn without_values(event: &'a WatchEvent) -> Self {
-        Self::with(event, None, true)
-    }
-
-    fn with(event: &'a WatchEvent, previous: Option<Item<'a>>, keys_only: bool) -> Self {
-        match (event.kind(), event.record()) {
-            (ChangeKind::Put, Some(record)) => {
-                Self::Put { item: Item::of_parts(event.key(), record, keys_only), previous }
-            }
-            (ChangeKind::Put | ChangeKind::Delete, _) => {
-                let (key, key_base64) = text_or_base64(event.key());
-                Self::Delete { key, key_base64, mod_revision: event.revision(), previous }
-            }
-        }
-    }
 }
 
 /// Watch keys.

@@ -12,7 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, Bytes};
 use serde::Serialize;
 
-use super::{EventBody, Item};
+use super::event::EventBody;
+use crate::network::kv::Item;
 use crate::watch::WatchEvent;
 
 /// Bytes of text that a part has at least, if there are so many.
