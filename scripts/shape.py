@@ -5,8 +5,8 @@
 
 It reads the source as text, so it follows a call only where the text tells the callee: a method of
 `self` or of a field of it, a method of a variable that is named like its type, a function that is
-imported. It fails if files of the server call each other in a circle, or a struct has more than
-12 fields.
+imported or named with its type. It fails if files of the server call each other in a circle, or a
+struct has more than 12 fields.
 """
 
 import re
@@ -60,6 +60,9 @@ def calls(server):
                     receiver = fields.get(receiver, {}).get(field)
                 if (receiver, method) in methods:
                     called.add(nearest(name, methods[receiver, method]))
+        for owner, function in re.findall(r"\b([A-Z]\w*)::([a-z]\w*)\b", text):
+            if (owner, function) in methods:
+                called.add(nearest(name, methods[owner, function]))
         imports = " ".join(re.findall(r"^use (?:crate|super|self)::[^;]*", text, re.M))
         for module, function in re.findall(r"(?<![\w.:])(?:(\w+)::)?(\w+)\(", text):
             homes = [home for home in functions.get(function, []) if not module or f"/{module}" in home]
