@@ -47,7 +47,7 @@ use super::credentials::{Credentials, fingerprint, parted};
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
-use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn};
+use crate::command::{Command, NAMED_LEVEL, Txn};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -267,14 +267,6 @@ impl Caller {
     /// Sizes that requests must keep.
     pub fn limits(&self) -> &Limits {
         self.service.node.limits()
-    }
-
-    /// Makes a client's token part of a command.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] when the token is empty or too long.
-    pub fn idempotency(&self, token: Bytes) -> Result<Idempotency, Error> {
-        self.service.idempotency(token)
     }
 
     /// Counts an answer that holds `bytes` at a time as long as it is being sent.

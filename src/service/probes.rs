@@ -3,20 +3,15 @@
 use std::future::Future;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::Service;
 use crate::NodeId;
-use crate::command::{Alarm, Idempotency};
+use crate::command::Alarm;
 use crate::config::Limits;
 use crate::consensus::consistency::Consistency;
 use crate::consensus::readiness::Contact;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::metrics::Figures;
-
-/// Longest idempotency token in bytes.
-const MAX_TOKEN_BYTES: usize = 256;
 
 impl Service {
     /// This node's id.
@@ -49,23 +44,6 @@ impl Service {
     /// They are ended by the first poll; only the waiting for the last ones is lost.
     pub async fn end_watches(&self) {
         self.watch.stop().await;
-    }
-
-    /// Makes a client's token part of a command.
-    ///
-    /// It gets its time from the leader that proposes the command.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] when the token is empty or too long.
-    pub(super) fn idempotency(&self, token: Bytes) -> Result<Idempotency, Error> {
-        if token.is_empty() || token.len() > MAX_TOKEN_BYTES {
-            return Err(Error::Invalid(format!(
-                "the Idempotency-Key is {} bytes long; it must have 1 to {MAX_TOKEN_BYTES}",
-                token.len()
-            )));
-        }
-        let ttl = u64::try_from(self.node.config.serving.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
     }
 
     /// The cluster that this node belongs to, 16 hexadecimal digits.

@@ -1,15 +1,38 @@
 //! Writes of a caller: checked, judged and let in.
 
+use bytes::Bytes;
+
 use super::Caller;
 use crate::access::{AccessRefusal, Author, Request};
-use crate::command::{AlarmKind, Command, Outcome, Subject};
+use crate::command::{AlarmKind, Command, Idempotency, Outcome, Subject};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::edge::gate::CallPermit;
 use crate::error::Error;
 use crate::service::check::{check_key, check_value};
 
+/// Longest idempotency token in bytes.
+const MAX_TOKEN_BYTES: usize = 256;
+
 impl Caller {
+    /// Makes a client's token part of a command.
+    ///
+    /// It gets its time from the leader that proposes the command.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when the token is empty or too long.
+    pub fn idempotency(&self, token: Bytes) -> Result<Idempotency, Error> {
+        if token.is_empty() || token.len() > MAX_TOKEN_BYTES {
+            return Err(Error::Invalid(format!(
+                "the Idempotency-Key is {} bytes long; it must have 1 to {MAX_TOKEN_BYTES}",
+                token.len()
+            )));
+        }
+        let ttl =
+            u64::try_from(self.service.node.config.serving.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
+        Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
+    }
+
     /// Commits and applies `command` and returns what it did.
     ///
     /// # Errors
