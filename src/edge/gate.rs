@@ -50,7 +50,9 @@ const SPARE_REQUESTS: usize = 64;
 
 /// The calls that others live by: they end leases and turns, give room back, or mend the cluster. Each is
 /// told by the beginning and the end of its path. So is every `DELETE`.
-pub(crate) const LIVED_BY: [(&str, &str); 17] = [
+pub(crate) const LIVED_BY: [(&str, &str); 19] = [
+    ("/add-learner", ""),
+    ("/change-membership", ""),
     ("/v1/alarms", ""),
     ("/v1/compact", ""),
     ("/v1/leader/", ""),

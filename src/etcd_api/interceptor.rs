@@ -449,7 +449,7 @@ mod tests {
     #[test]
     fn calls_that_are_told_apart_by_name_exist() {
         assert!(MAY_WAIT.iter().chain([&TXN]).all(|path| method(path).is_some()));
-        for (begin, end) in LIVED_BY.iter().filter(|(begin, _)| !begin.starts_with("/v1/")) {
+        for (begin, end) in LIVED_BY.iter().filter(|(begin, _)| begin.contains('.')) {
             let meant = kvorum_etcd_proto::METHODS
                 .iter()
                 .filter(|it| it.path.starts_with(begin) && it.path.ends_with(end));

@@ -62,6 +62,8 @@ fn requests_beyond_the_bound_are_refused_at_once_and_status_calls_are_not() {
         ("DELETE", "/v1/leases/1", 404),
         ("POST", "/v1/leases/1/keep-alive", 404),
         ("GET", "/v1/members", 200),
+        ("POST", "/add-learner", 400),
+        ("POST", "/change-membership", 400),
         ("GET", "/v1/alarms", 200),
     ] {
         assert_eq!(t.call(method, path, "").status, status, "{method} {path}");
