@@ -1,11 +1,11 @@
-//! The edge: all that stands around a call, whichever front it comes through.
+//! The edge: the bounds and counts around a call, whichever front it comes through.
 //!
 //! In the order in which a call meets them: [`descriptors`] bounds connections, `sockets` sets each up and finds
 //! its [`client`], [`origins`] says which web pages may call, [`tally`] counts the call, and [`visits`] has users'
 //! limits and the access log. The [`gate`] gives it a place out of a [`pool`] and room in memory ([`inflight`]), or
 //! else one of the [`refusals`], which names its [`bound`]. [`stall`] cuts a client off that takes no answer.
 //!
-//! A front adds only what its protocol needs: how a body is read, and how a refusal is written.
+//! Each front accepts its connections, times their heads, reads their bodies and writes refusals itself.
 
 #[cfg(not(feature = "simulation"))]
 pub(crate) mod sockets;
