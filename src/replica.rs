@@ -164,13 +164,12 @@ pub async fn start_replica(
         return Err(StartError::OldRelease { level, known: config.feature_level });
     }
 
-    let secret = config.security.secret().map(str::to_owned);
+    let demands_secret = config.security.demands_secret();
     let encoding = match config.raft.peer_encoding {
         PeerEncoding::Binary => Encoding::Binary,
         PeerEncoding::Json => Encoding::Json,
     };
-    let transport = Transport::over(carrier, Arc::clone(&data), secret.as_deref(), encoding)
-        .map_err(StartError::Config)?;
+    let transport = Transport::over(carrier, Arc::clone(&data), encoding);
     transport.show_key_of(store.clone());
     transport.advertise(&addrs.advertise);
 
@@ -208,7 +207,8 @@ pub async fn start_replica(
         scans: Scans::default(),
     };
     let service = Service::start(node, gate, signed_tokens);
-    let inbound = Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, secret, runtime);
+    let inbound =
+        Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, demands_secret, runtime);
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.upkeep.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight })

@@ -111,13 +111,17 @@ options! {
     #[arg(env = "KVORUM_PEER_ENCODING", value_name = "ENCODING", help_heading = NODE)]
     peer_encoding: PeerEncoding = Some(PeerEncoding::Binary);
 
-    /// Secret that peers' and management calls must carry; visible in the list of processes, so prefer the file
+    /// Secret that nodes prove to each other and management calls show, of 128 random bits or more; visible in the list of processes, so prefer the file
     #[arg(env = "KVORUM_CLUSTER_SECRET", value_name = "SECRET", hide_env_values = true, help_heading = NODE)]
     cluster_secret: Secret = None;
 
-    /// File that holds the cluster secret; white space at its end is ignored (default: `secret` in the data folder, if it is there)
+    /// File that holds the cluster secret, or two on a line each while one replaces the other (default: `secret` in the data folder, if it is there)
     #[arg(env = "KVORUM_CLUSTER_SECRET_FILE", value_name = "FILE", help_heading = NODE)]
     cluster_secret_file: PathBuf = None;
+
+    /// Takes nodes without a secret for members too, while a running cluster is given one (default false)
+    #[arg(env = "KVORUM_CLUSTER_SECRET_OPTIONAL", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
+    cluster_secret_optional: bool = Some(false);
 
     /// Time to finish running requests and hand over leadership when stopped (default 8000)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]

@@ -1,5 +1,6 @@
 //! How a node knows its callers: members by the cluster's secret or by certificates, users by their logins.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,8 +12,11 @@ use super::{ConfigError, Options, Secret, Tls, named};
 /// The means by which callers are known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecurityConfig {
-    /// The secret that peers' and management calls must carry; `None` lets all of them in.
+    /// The secret that members prove to each other and management calls show, or two of them with white space
+    /// between; `None` lets all of them in.
     pub cluster_secret: Option<Secret>,
+    /// Whether nodes that have no secret yet are members too.
+    pub cluster_secret_optional: bool,
     /// The certificates of its links.
     pub tls: Tls,
     /// The kind of tokens, with its options; known to be valid.
@@ -27,13 +31,14 @@ impl SecurityConfig {
     /// `shares_a_port` says that clients and peers come to the same one.
     pub(super) fn from_options(options: &Options, shares_a_port: bool) -> Result<Self, ConfigError> {
         let (tls, cluster_secret) = (Tls::from_options(options, shares_a_port)?, cluster_secret(options)?);
-        match &cluster_secret {
-            Some(secret) => validate_secret(secret)?,
-            None if shares_a_port => validate_common_port(&tls)?,
-            None => {}
+        let cluster_secret_optional = options.cluster_secret_optional == Some(true);
+        cluster_secret.iter().try_for_each(validate_secret)?;
+        if shares_a_port && (cluster_secret.is_none() || cluster_secret_optional) {
+            validate_common_port(&tls)?;
         }
         Ok(Self {
             cluster_secret,
+            cluster_secret_optional,
             tls,
             auth_token: named!(options.auth_token).parsing(Jwt::of_options)?,
             auth_token_ttl: Duration::from_secs(named!(options.auth_token_ttl).within(1..=30 * 24 * 3_600)?),
@@ -41,9 +46,19 @@ impl SecurityConfig {
         })
     }
 
-    /// The cluster's secret itself, if there is one; the caller keeps it out of whatever is shown.
+    /// The cluster's secret itself, or the first of two; the caller keeps it out of whatever is shown.
     pub fn secret(&self) -> Option<&str> {
-        self.cluster_secret.as_ref().map(Secret::expose)
+        self.secrets().next()
+    }
+
+    /// The secrets that count: none, one, or two while one replaces the other.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        self.cluster_secret.iter().flat_map(|text| text.expose().split_ascii_whitespace())
+    }
+
+    /// Whether a node has to prove the secret to be a member.
+    pub fn demands_secret(&self) -> bool {
+        self.cluster_secret.is_some() && !self.cluster_secret_optional
     }
 }
 
@@ -70,19 +85,37 @@ fn read_secret(path: PathBuf) -> Result<Secret, ConfigError> {
     }
 }
 
-/// The secret travels in a header, where only these characters survive.
+/// Refuses secrets that can't stand in the header of a management call, and those that can be guessed.
 fn validate_secret(secret: &Secret) -> Result<(), ConfigError> {
-    let text = secret.expose();
-    if !(1..=512).contains(&text.len()) || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let value = format!("{} bytes long", text.len());
-        return Err(ConfigError::value("cluster_secret", value, "must be 1 to 512 visible ASCII characters"));
-    }
-    if text == Secret::REDACTED {
+    if secret.expose() == Secret::REDACTED {
         let bound =
             "that is what a printed configuration shows in place of the secret; set the secret itself";
         return Err(ConfigError::value("cluster_secret", Secret::REDACTED, bound));
     }
+    let secrets: Vec<_> = secret.expose().split_ascii_whitespace().collect();
+    if !(1..=2).contains(&secrets.len()) {
+        let bound = "must be one secret, or two on a line each while one replaces the other";
+        return Err(ConfigError::value("cluster_secret", format!("{} words", secrets.len()), bound));
+    }
+    for text in secrets {
+        let bound = if text.len() > 512 || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            "must be at most 512 visible ASCII characters"
+        } else if is_guessable(text) {
+            "must have 128 random bits, as a stranger at a member's address can test guesses; make one with \
+             `openssl rand -hex 32`"
+        } else {
+            continue;
+        };
+        return Err(ConfigError::value("cluster_secret", format!("{} bytes long", text.len()), bound));
+    }
     Ok(())
+}
+
+/// Whether `text` plainly lacks 128 random bits: that takes 32 hexadecimal digits, or 22 letters of Base64.
+/// Nothing can tell that a longer one is random.
+fn is_guessable(text: &str) -> bool {
+    let least = if text.bytes().all(|byte| byte.is_ascii_hexdigit()) { 32 } else { 22 };
+    text.len() < least || text.bytes().collect::<BTreeSet<_>>().len() < 8
 }
 
 /// Refuses a port that is closed to clients without a certificate, and open to whoever says that it

@@ -311,7 +311,7 @@ fn files_for_clients_cover_peers_on_the_same_port() {
     }
     let apart = [&files[..], &["--peer-addr", "10.0.0.1:21002"]].concat();
     assert!(!load(&apart).expect("valid").security.tls.peers.is_on());
-    let secret = ["--cluster-secret", "hush"];
+    let secret = ["--cluster-secret", "hush-hush-of-the-cluster"];
     let own = [&files[..], &secret, &["--peer-cert-file", "/pc", "--peer-key-file", "/pk"]].concat();
     let peers = load(&own).expect("valid").security.tls.peers;
     assert_eq!(peers.identity, TlsIdentity::Files { cert_file: "/pc".into(), key_file: "/pk".into() });
@@ -333,9 +333,11 @@ fn where_clients_need_certificates_nobody_speaks_as_a_node_without() {
     ] {
         let message = refusal(&flags);
         assert!(message.contains(expected), "{message}");
-        for remedy in
-            [&["--cluster-secret", "hush"][..], &["--peer-addr", "10.0.0.1:21002"], &["--allow-plaintext"]]
-        {
+        for remedy in [
+            &["--cluster-secret", "hush-hush-of-the-cluster"][..],
+            &["--peer-addr", "10.0.0.1:21002"],
+            &["--allow-plaintext"],
+        ] {
             load(&[&flags[..], remedy].concat()).expect("nobody is let in who is not to be");
         }
     }
@@ -539,24 +541,27 @@ fn limits_of_rate_are_tables_in_the_file_and_texts_elsewhere() {
 
 #[test]
 fn secret_is_read_from_its_file_without_the_newline() {
-    let (_dir, path) = file("s3cret-of-the-cluster\n");
+    let (_dir, path) = file("s3cret-of-the-whole-cluster\n");
     let config = load(&["--cluster-secret-file", &path]).expect("valid");
-    assert_eq!(config.security.secret(), Some("s3cret-of-the-cluster"));
+    assert_eq!(config.security.secret(), Some("s3cret-of-the-whole-cluster"));
     assert!(!format!("{config:?}").contains("s3cret"));
 }
 
 #[test]
 fn secret_in_the_data_folder_is_found_and_loses_to_every_other() {
     let (dir, _) = file("");
-    fs::write(dir.path().join("secret"), "of-the-folder\n").expect("a file is written");
+    fs::write(dir.path().join("secret"), "a-secret-of-the-folder\n").expect("a file is written");
     let folder = dir.path().to_str().expect("the path is UTF-8");
     let secret = |flags: &[&str]| {
         let flags = [&["--id", "1", "--data-dir", folder], flags].concat();
         let secret = Config::load(args(&flags)).expect("valid").security.cluster_secret;
         secret.map(|secret| secret.expose().to_owned())
     };
-    assert_eq!(secret(&[]).as_deref(), Some("of-the-folder"));
-    assert_eq!(secret(&["--cluster-secret", "given"]).as_deref(), Some("given"));
+    assert_eq!(secret(&[]).as_deref(), Some("a-secret-of-the-folder"));
+    assert_eq!(
+        secret(&["--cluster-secret", "a-secret-that-is-given"]).as_deref(),
+        Some("a-secret-that-is-given")
+    );
 }
 
 #[test]
@@ -583,13 +588,25 @@ fn secret_and_secret_file_together_are_refused_but_a_flag_replaces_the_file_key(
     assert!(message.contains("set one of the two"), "{message}");
 
     let (_dir, path) = file("cluster_secret_file = \"/no/such/file\"\n");
-    let config = load(&["--config", &path, "--cluster-secret", "from-the-flag"]).expect("valid");
-    assert_eq!(config.security.secret(), Some("from-the-flag"));
+    let config = load(&["--config", &path, "--cluster-secret", "a-secret-from-the-flag"]).expect("valid");
+    assert_eq!(config.security.secret(), Some("a-secret-from-the-flag"));
 }
 
 #[test]
-fn secret_that_no_header_can_carry_is_refused_without_showing_it() {
-    for secret in ["", "two words", "schlüssel", Secret::REDACTED] {
+fn two_secrets_count_and_the_first_is_the_one_to_show() {
+    let (old, new) = ("0123456789abcdef0123456789abcdef", "Zm9yIGEgdGVzdCBhbG9uZQ");
+    let (_dir, path) = file(&format!("{old}\r\n{new}\n"));
+    let security = load(&["--cluster-secret-file", &path]).expect("valid").security;
+    assert_eq!((security.secret(), security.secrets().collect()), (Some(old), vec![old, new]));
+}
+
+#[test]
+fn secret_that_can_be_guessed_or_stand_in_no_header_is_refused_without_showing_it() {
+    let good = "Zm9yIGEgdGVzdCBhbG9uZQ";
+    let (second, three, dull) = (format!("{good} hunter2"), [good; 3].join(" "), "xyz".repeat(20));
+    let short = ["0123456789abcdef0123456789abcde", "Zm9yIGEgdGVzdCBhbG9uZ"];
+    let others = ["", "schlüssel-des-ganzen-verbunds", &second, &three, &dull, Secret::REDACTED];
+    for secret in short.into_iter().chain(others) {
         let message = refusal(&["--cluster-secret", secret]);
         assert!(message.starts_with("cluster_secret is "), "{message}");
         assert!(secret.is_empty() || secret == Secret::REDACTED || !message.contains(secret), "{message}");
@@ -607,6 +624,6 @@ fn printed_configuration_is_read_back_as_the_same_one() {
 
 #[test]
 fn printed_configuration_hides_the_secret() {
-    let printed = Config::print(node(&["--cluster-secret", "hunter2"])).expect("valid");
+    let printed = Config::print(node(&["--cluster-secret", "hunter2-and-many-more-letters"])).expect("valid");
     assert!(printed.contains("cluster_secret = \"<redacted>\"") && !printed.contains("hunter2"), "{printed}");
 }

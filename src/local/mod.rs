@@ -75,7 +75,7 @@ impl LocalNode {
         self.data.node_id()
     }
 
-    /// The secret that members and management calls must show, if there is one.
+    /// The secret that management calls must show, if there is one.
     pub(crate) fn secret(&self) -> Option<&str> {
         self.config.security.secret()
     }

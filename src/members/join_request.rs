@@ -1,8 +1,8 @@
 //! How a node that belongs to no cluster asks for one, and how members answer.
 //!
 //! It asks whichever members it was told of; they carry that to their leader, who takes it in as it
-//! does a node that an operator adds (`learners.rs`). Before it says what it wants, and shows the
-//! cluster's secret, both sides have proven in a greeting that they know it (`greeting.rs`).
+//! does a node that an operator adds (`learners.rs`). It is never sent the cluster's secret: the
+//! operator has given it that.
 
 use std::time::Duration;
 

@@ -29,9 +29,6 @@ mod promotion;
 mod reconnect;
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
-
-use parking_lot::Mutex;
 
 use self::client_addrs::ClientAddrs;
 use crate::consensus::Consensus;
@@ -51,8 +48,6 @@ pub struct Members {
     client_addrs: ClientAddrs,
     /// Set as long as this node is to ask for a vote once it has everything.
     promotion: Marker,
-    /// When it was last logged that another node has another secret.
-    warned_of_secret: Mutex<Option<Instant>>,
 }
 
 impl Members {
@@ -67,7 +62,6 @@ impl Members {
             joining: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
             promotion: Marker::of(&node.data, "seeks-vote"),
-            warned_of_secret: Mutex::default(),
         });
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), view()));

@@ -60,6 +60,8 @@ pub(super) struct Connection {
     pub(super) reads_only: Cell<bool>,
     is_for_clients: bool,
     is_for_peers: bool,
+    /// Whether its handshake has proven the cluster's secret.
+    pub(super) knows_secret: bool,
     place: RefCell<Option<ConnectionPermit>>,
     phase: Cell<Phase>,
     /// When the phase began, as of the worker's last turn.
@@ -280,13 +282,15 @@ impl Worker {
             return None;
         };
         let (accepted, client) = sockets::meet(stream, &self.acceptor).await?;
-        let (Accepted { stream, is_for_clients, is_for_peers, .. }, addr) = (accepted, client.addr);
+        let (Accepted { stream, is_for_clients, is_for_peers, knows_secret, .. }, addr) =
+            (accepted, client.addr);
         let connection = Rc::new(Connection {
             client,
             reads_only: Cell::new(false),
             stream: RefCell::new(Some(stream)),
             is_for_clients,
             is_for_peers,
+            knows_secret,
             place: RefCell::new(Some(place)),
             phase: Cell::new(Phase::Idle),
             since: Cell::new(self.now.get()),

@@ -103,6 +103,10 @@ impl PeerCall for HttpCall<'_> {
         Connection::of(self.request).is_for_peers()
     }
 
+    fn knows_secret(&self) -> bool {
+        Connection::of(self.request).knows_secret
+    }
+
     fn note_peer(&self) {
         Connection::of(self.request).is_a_peers();
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
@@ -61,8 +61,8 @@ pub async fn answer_while_waiting(
 
 async fn meet(stream: TcpStream, acceptor: Arc<Acceptor>, waiting: Arc<Waiting>) {
     let Some(accepted) = acceptor.accept(stream).await else { return };
-    let is_for_peers = accepted.is_for_peers;
-    let service = service_fn(|request| answer(request, is_for_peers, &waiting));
+    let (is_for_peers, knows_secret) = (accepted.is_for_peers, accepted.knows_secret);
+    let service = service_fn(|request| answer(request, is_for_peers, knows_secret, &waiting));
     let mut http = http1::Builder::new();
     // A caller that has gone needs no answer.
     let _ = http.keep_alive(false).serve_connection(TokioIo::new(accepted.stream), service).await;
@@ -71,12 +71,12 @@ async fn meet(stream: TcpStream, acceptor: Arc<Acceptor>, waiting: Arc<Waiting>)
 async fn answer(
     request: Request<Incoming>,
     is_for_peers: bool,
+    knows_secret: bool,
     waiting: &Waiting,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
-    let bearer = header(AUTHORIZATION.as_str()).and_then(|value| value.strip_prefix("Bearer "));
-    let (code, message) = waiting.refuse(is_for_peers.then(|| Call::of(header, bearer)).flatten());
+    let (code, message) = waiting.refuse(is_for_peers.then(|| Call::of(header, knows_secret)).flatten());
     let _ = timeout(BODY.0, Limited::new(body, BODY.1).collect()).await;
     // A supervisor must not end a process that waits for good reasons.
     let (status, body) = if head.uri.path() == "/health" {

@@ -59,9 +59,8 @@ async fn await_others(
     data: &Arc<DataDir>,
     links: &Links,
 ) -> Result<Result<(), String>, StartError> {
-    let secret = config.security.secret();
-    let transport = Transport::over(links.carrier(), Arc::clone(data), secret, Encoding::Binary);
-    let waiting = Arc::new(Waiting::new(Arc::clone(data), transport.map_err(StartError::Config)?, secret));
+    let transport = Transport::over(links.carrier(), Arc::clone(data), Encoding::Binary);
+    let waiting = Arc::new(Waiting::new(Arc::clone(data), transport, config.security.demands_secret()));
     // Clients of etcd find nobody, and so go on elsewhere at once.
     let Listeners { http, peers, grpc } = Listeners::bind(config)?;
     drop(grpc);

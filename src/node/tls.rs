@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_tls::{
-    Acceptor, Connector, Expiry, Files, HTTP_1, HTTP_2, Names, Owner, Policy, Refusals, SelfSigned, Settings,
-    Tls, Version, keep_up_to_date,
+    Acceptor, ClusterSecret, Connector, Expiry, Files, HTTP_1, HTTP_2, Names, Owner, Policy, Refusals,
+    SelfSigned, Settings, Tls, Version, keep_up_to_date,
 };
 
 use super::StartError;
@@ -41,6 +41,7 @@ impl Side {
 pub(super) struct Links {
     clients: Side,
     peers: Side,
+    secret: Option<Arc<ClusterSecret>>,
     refusals: Arc<Refusals>,
     /// The most connections that the node may have.
     most: usize,
@@ -55,13 +56,18 @@ impl Links {
             let tls = tls.map_err(|error| StartError::Config(error.to_string()))?;
             Ok::<_, StartError>(Side { tls, allows_plain_text: side.allows_plaintext })
         };
+        let (security, mut secrets) = (&config.security, config.security.secrets());
+        let secret = secrets.next();
+        let secret =
+            secret.map(|it| ClusterSecret::new(config.id, it, secrets.next(), security.demands_secret()));
         let links = Self {
+            secret: secret.transpose().map_err(|error| StartError::Config(error.to_string()))?,
             clients: side("clients", &config.security.tls.clients)?,
             peers: side("peers", &config.security.tls.peers)?,
             refusals: Arc::default(),
             most,
         };
-        links.warn(config.security.cluster_secret.is_some());
+        links.warn(security.demands_secret());
         Ok(links)
     }
 
@@ -70,6 +76,7 @@ impl Links {
         let is_on = self.all().next().is_some();
         for (party, side) in [("clients", &self.clients), ("peers", &self.peers)] {
             match &side.tls {
+                None if party == "peers" && has_secret => {}
                 None if is_on => tracing::warn!(party, "the other links are encrypted, and these are not"),
                 Some(_) if side.allows_plain_text => {
                     tracing::warn!(party, "plain text is spoken as well as TLS, until that is switched off");
@@ -116,14 +123,12 @@ impl Links {
         peers: Option<Policy>,
     ) -> Arc<Acceptor> {
         let acceptor = Acceptor::new(listener, protocols, clients, peers, Arc::clone(&self.refusals));
-        Arc::new(acceptor.with_connections(self.most))
+        Arc::new(acceptor.with_connections(self.most).with_secret(self.secret.clone()))
     }
 
     /// The way to the peers.
     pub(super) fn carrier(&self) -> Carrier {
-        let Side { tls, allows_plain_text } = &self.peers;
-        let connector = tls.as_ref().map(|tls| Connector::new(Arc::clone(tls), *allows_plain_text));
-        Carrier::new(connector.as_ref())
+        Carrier::new(&Connector::new(self.peers.policy(), self.secret.clone()))
     }
 
     /// Tells the days until the first certificate of the node ends, if it has any.
@@ -139,7 +144,7 @@ impl Links {
 
     /// Adds what is known here to the node's figures.
     pub(super) fn figures(&self, out: &mut Figures) {
-        if self.all().next().is_none() {
+        if self.all().next().is_none() && self.secret.is_none() {
             return;
         }
         let party = |tls: &Tls| ("party", tls.settings().party.to_owned());

@@ -261,7 +261,7 @@ mod tests {
     fn transport() -> Transport {
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        Transport::over(crate::openraft_network::Carrier::default(), data, None, Encoding::Binary).unwrap()
+        Transport::over(crate::openraft_network::Carrier::default(), data, Encoding::Binary)
     }
 
     fn request() -> AppendEntriesRequest<TypeConfig> {

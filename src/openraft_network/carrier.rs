@@ -17,6 +17,8 @@ pub use real::Carrier;
 pub struct Lost {
     /// No connection: the peer certainly did not see the request.
     pub is_unseen: bool,
+    /// The peer is there, and does not prove the cluster's secret.
+    pub lacks_secret: bool,
     /// Why.
     pub reason: String,
 }
@@ -29,6 +31,7 @@ mod real {
     use std::task::{Context, Poll};
     use std::time::Duration;
 
+    use futures_util::TryFutureExt as _;
     use hyper::Uri;
     use hyper::rt::{Read, ReadBufCursor, Write};
     use hyper_util::client::legacy::Client;
@@ -61,14 +64,14 @@ mod real {
     impl Default for Carrier {
         /// Speaks plain text.
         fn default() -> Self {
-            Self::new(None)
+            Self::new(&Connector::default())
         }
     }
 
     impl Carrier {
-        /// A carrier that makes its connections by `tls`, if there is any.
-        pub fn new(tls: Option<&Connector>) -> Self {
-            let client = || new_client(tls.cloned());
+        /// A carrier that makes its connections by `connector`.
+        pub fn new(connector: &Connector) -> Self {
+            let client = || new_client(connector.clone());
             Self { append: client(), heartbeat: client(), snapshot: client(), forward: client() }
         }
 
@@ -84,15 +87,20 @@ mod real {
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };
-            let lost = |error: hyper_util::client::legacy::Error| match refused_certificate(&error) {
-                Some(reason) => Lost { is_unseen: true, reason: reason.to_owned() },
-                None => Lost { is_unseen: error.is_connect(), reason: root_cause(&error) },
+            let lost = |error: hyper_util::client::legacy::Error| {
+                if let Some(reason) = refused_certificate(&error) {
+                    return Lost { is_unseen: true, lacks_secret: false, reason: reason.to_owned() };
+                }
+                let cause = root_cause(&error);
+                let lacks_secret =
+                    matches!(cause.downcast_ref(), Some(ConnectError::NoSecret | ConnectError::OtherSecret));
+                Lost { is_unseen: error.is_connect(), lacks_secret, reason: cause.to_string() }
             };
             client.request(request).await.map_err(lost)
         }
     }
 
-    fn new_client(tls: Option<Connector>) -> Client<Dialer, PeerBody> {
+    fn new_client(connector: Connector) -> Client<Dialer, PeerBody> {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -100,14 +108,14 @@ mod real {
         Client::builder(TokioExecutor::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
-            .build(Dialer { tcp, tls })
+            .build(Dialer { tcp, connector })
     }
 
     /// Makes connections to peers, whose addresses don't say whether they speak TLS.
     #[derive(Debug, Clone)]
     struct Dialer {
         tcp: HttpConnector,
-        tls: Option<Connector>,
+        connector: Connector,
     }
 
     impl Service<Uri> for Dialer {
@@ -120,32 +128,17 @@ mod real {
         }
 
         fn call(&mut self, peer: Uri) -> Self::Future {
-            let Self { mut tcp, tls } = self.clone();
+            let Self { mut tcp, connector } = self.clone();
             Box::pin(async move {
-                let stream = tcp.call(peer.clone()).await?.into_inner();
-                let Some(tls) = tls else { return Ok(Link::over(Stream::Plain(stream))) };
                 let host = peer.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-                match tls.connect(stream, host).await {
-                    Ok(stream) => Ok(Link::over(stream)),
-                    // Each connection tries TLS first: the peer may have got its certificates meanwhile,
-                    // and may refuse plain text from then on.
-                    Err(ConnectError::PlainText) if tls.allows_plain_text() => {
-                        Ok(Link::over(Stream::Plain(tcp.call(peer).await?.into_inner())))
-                    }
-                    Err(error) => Err(error.into()),
-                }
+                let dial = || tcp.call(peer.clone()).map_ok(TokioIo::into_inner);
+                Ok(Link(TokioIo::new(connector.connect(dial, host).await?)))
             })
         }
     }
 
     /// A connection to a peer.
     struct Link(TokioIo<Stream<TcpStream>>);
-
-    impl Link {
-        fn over(stream: Stream<TcpStream>) -> Self {
-            Self(TokioIo::new(stream))
-        }
-    }
 
     impl Connection for Link {
         fn connected(&self) -> Connected {
@@ -194,12 +187,12 @@ mod real {
     }
 
     /// The innermost reason of an error chain, which is what an operator can act on.
-    fn root_cause(error: &dyn std::error::Error) -> String {
+    fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
         let mut cause = error;
         while let Some(source) = cause.source() {
             cause = source;
         }
-        cause.to_string()
+        cause
     }
 }
 

@@ -228,9 +228,7 @@ mod tests {
         let addr = listener.local_addr().unwrap().to_string();
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
-        let transport =
-            Transport::over(crate::openraft_network::Carrier::default(), data, None, Encoding::Binary)
-                .unwrap();
+        let transport = Transport::over(crate::openraft_network::Carrier::default(), data, Encoding::Binary);
         let mut peer = Peer::new(transport, 2, addr, Purpose::Heartbeat, Pace { bytes_per_second: 0 });
         let heartbeat = || AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),

@@ -1,6 +1,6 @@
 //! The receiving end of messages from peers, whatever carried them here.
 //!
-//! First the envelope: wrong secret, wrong node or wrong cluster, and the message
+//! First the envelope: no member, wrong node or wrong cluster, and the message
 //! is refused unread. A node without a cluster listens to nobody before it is let
 //! into one (`suffrage.rs`). The HTTP front only unpacks headers and bodies.
 
@@ -36,7 +36,7 @@ const STREAM_WINDOW: usize = 64;
 /// Why a peer's message was refused. Nothing was done.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// The secret is missing or wrong.
+    /// The caller has proven neither the secret nor the key of the members.
     #[error(
         "only members may call this, and the caller did not prove that it is one; start all nodes with the same \
          --cluster-secret-file, or all without"
@@ -157,8 +157,10 @@ pub struct Headers<'a> {
     pub from: Option<&'a str>,
     /// `x-kvorum-to`.
     pub to: Option<&'a str>,
-    /// The secret after `Authorization: Bearer`.
+    /// The text after `Authorization: Bearer`.
     pub bearer: Option<&'a str>,
+    /// Whether the handshake of its connection has proven the cluster's secret.
+    pub knows_secret: bool,
 }
 
 /// The sender of a message, as far as it said so.
@@ -182,7 +184,8 @@ struct Inner {
     store: StateMachineStore,
     /// Only counts here what passes.
     transport: Transport,
-    secret: Option<String>,
+    /// Whether the cluster's secret alone makes a member.
+    demands_secret: bool,
     /// Raft's own runtime.
     runtime: Handle,
     /// True if the node is stopping.
@@ -197,11 +200,11 @@ impl Inbound {
         suffrage: Suffrage,
         store: StateMachineStore,
         transport: Transport,
-        secret: Option<String>,
+        demands_secret: bool,
         runtime: Handle,
     ) -> Self {
         let closed = watch::Sender::new(false);
-        let inner = Inner { raft, data, suffrage, store, transport, secret, runtime, closed };
+        let inner = Inner { raft, data, suffrage, store, transport, demands_secret, runtime, closed };
         Self { inner: Arc::new(inner) }
     }
 
@@ -218,8 +221,8 @@ impl Inbound {
     /// # Errors
     /// When the secret, the node or the cluster is wrong.
     pub fn admit(&self, headers: Headers<'_>) -> Result<Sender, Refusal> {
-        self.authorize(headers.bearer)?;
-        self.admit_greeting(headers.to)?;
+        self.check_key(headers)?;
+        self.admit_greeting(headers)?;
         let cluster = headers.cluster.map(|cluster| cluster.parse().unwrap_or(ClusterId(0)));
         if let (Some(other), Some(belonging)) = (cluster, self.inner.data.belonging())
             && belonging.cluster_id != other
@@ -237,12 +240,15 @@ impl Inbound {
         Ok(Sender { cluster, node: headers.from.map(|from| from.parse().unwrap_or(0)) })
     }
 
-    /// Checks only whom a greeting means: the rest is between those who get to know each
+    /// Checks only the secret, and whom a greeting means: the rest is between those who get to know each
     /// other.
     ///
     /// # Errors
-    /// When the node is wrong, or stopping.
-    pub fn admit_greeting(&self, to: Option<&str>) -> Result<(), Refusal> {
+    /// When the secret is not proven, or the node is wrong or stopping.
+    pub fn admit_greeting(&self, Headers { to, knows_secret, .. }: Headers<'_>) -> Result<(), Refusal> {
+        if self.inner.demands_secret && !knows_secret {
+            return Err(Refusal::Unauthorized);
+        }
         if *self.inner.closed.borrow() {
             return Err(Refusal::Stopped("it was told to".to_owned()));
         }
@@ -273,16 +279,15 @@ impl Inbound {
         self.inner.transport.exchange(from.filter(|from| self.inner.store.has_member(*from)).unwrap_or(0))
     }
 
-    /// Checks the secret alone, in constant time. Without one it is the key that the members share,
-    /// as soon as callers are asked who they are: nobody else may pass for a member then.
-    ///
-    /// # Errors
-    /// [`Refusal::Unauthorized`].
-    pub fn authorize(&self, bearer: Option<&str>) -> Result<(), Refusal> {
+    /// Checks the key that the members share, in constant time. It stands in for the secret as soon as
+    /// callers are asked who they are: nobody else may pass for a member then.
+    fn check_key(&self, headers: Headers<'_>) -> Result<(), Refusal> {
+        if headers.knows_secret {
+            return Ok(());
+        }
         let rules = self.inner.store.rules();
-        let shared = rules.members_key().filter(|_| rules.is_enabled());
-        let given = bearer.unwrap_or_default();
-        let Some(secret) = self.inner.secret.as_deref().or(shared) else {
+        let given = headers.bearer.unwrap_or_default();
+        let Some(secret) = rules.members_key().filter(|_| rules.is_enabled()) else {
             // A secret that this node was not given stays none of its business.
             if rules.members_key().is_none() && given.starts_with(MEMBERS_KEY) {
                 self.inner.transport.hear(given);

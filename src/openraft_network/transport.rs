@@ -18,7 +18,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 pub use super::carrier::AnswerBody;
-use super::carrier::Carrier;
+use super::carrier::{Carrier, Lost};
 use super::contacts::Contacts;
 use super::traffic::{Exchange, PeerFigures, Traffic};
 use super::wire::{Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES};
@@ -125,7 +125,6 @@ pub struct Transport {
 #[derive(Debug)]
 struct Inner {
     data: Arc<DataDir>,
-    authorization: Option<HeaderValue>,
     encoding: Encoding,
     carrier: Carrier,
     contacts: Contacts,
@@ -134,7 +133,7 @@ struct Inner {
     give_up_behind: AtomicU64,
     /// True if no peer is to get a copy of this node's state.
     withholds_snapshots: AtomicBool,
-    /// Has the members' key, without a secret of the operator's.
+    /// Has the members' key.
     store: OnceLock<StateMachineStore>,
     /// The address at which peers reach this node.
     addr: OnceLock<HeaderValue>,
@@ -144,21 +143,10 @@ struct Inner {
 
 impl Transport {
     /// A transport that speaks for the node that owns `data`, over connections of `carrier`.
-    ///
-    /// # Errors
-    /// When the secret can't stand in an HTTP header.
-    pub fn over(
-        carrier: Carrier,
-        data: Arc<DataDir>,
-        secret: Option<&str>,
-        encoding: Encoding,
-    ) -> Result<Self, String> {
-        let unfit = || "the cluster secret holds characters that HTTP forbids".to_owned();
-        let authorization = secret.map(|secret| bearer(secret).ok_or_else(unfit)).transpose()?;
-        Ok(Self {
+    pub fn over(carrier: Carrier, data: Arc<DataDir>, encoding: Encoding) -> Self {
+        Self {
             inner: Arc::new(Inner {
                 data,
-                authorization,
                 encoding,
                 carrier,
                 contacts: Contacts::default(),
@@ -169,10 +157,10 @@ impl Transport {
                 addr: OnceLock::new(),
                 heard: Mutex::default(),
             }),
-        })
+        }
     }
 
-    /// Shows peers the key that the members share by `store`, unless there is a secret.
+    /// Shows peers the key that the members share by `store`.
     pub fn show_key_of(&self, store: StateMachineStore) {
         // Once, when the node starts.
         let _ = self.inner.store.set(store);
@@ -199,9 +187,9 @@ impl Transport {
 
     /// The proof that this node is a member, as far as it has one.
     fn authorization(&self) -> Option<HeaderValue> {
-        let Inner { authorization, store, heard, .. } = &*self.inner;
+        let Inner { store, heard, .. } = &*self.inner;
         let shared = || bearer(store.get()?.rules().members_key()?);
-        authorization.clone().or_else(shared).or_else(|| heard.lock().clone())
+        shared().or_else(|| heard.lock().clone())
     }
 
     /// The node that speaks.
@@ -286,7 +274,7 @@ impl Transport {
         if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
             request = request.header(HEADER_ADDR, own);
         }
-        // The node that is greeted is not known yet, and must not be told the secret.
+        // The node that is greeted is not known yet, and is shown no key.
         if path != GREETING
             && let Some(authorization) = self.authorization()
         {
@@ -295,11 +283,16 @@ impl Transport {
         let request = request.body(body).map_err(|error| broken(error.to_string()))?;
         let response = inner.carrier.send(purpose, request).await.map_err(|lost| {
             self.exchange(target).failed();
-            if lost.is_unseen {
-                inner.contacts.note_reachable(target, addr, Err(&lost.reason));
-                CallError::Unreachable { target, addr: addr.to_owned(), reason: lost.reason }
+            let Lost { is_unseen, lacks_secret, reason } = lost;
+            if !is_unseen {
+                return broken(reason);
+            }
+            inner.contacts.note_reachable(target, addr, Err(&reason));
+            let (addr, status) = (addr.to_owned(), StatusCode::UNAUTHORIZED);
+            if lacks_secret {
+                CallError::Refused { target, addr, status, code: None, message: reason }
             } else {
-                broken(lost.reason)
+                CallError::Unreachable { target, addr, reason }
             }
         })?;
         inner.contacts.note_reachable(target, addr, Ok(()));

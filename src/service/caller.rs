@@ -166,11 +166,12 @@ pub(super) struct Reading<'a> {
 impl Service {
     /// The caller who shows these credentials. They are looked at with its first request.
     pub fn caller(self: &Arc<Self>, credentials: Credentials) -> Caller {
-        let secrets = [self.node.secret(), self.logins.operator_token.get().map(String::as_str)];
+        let operators = self.logins.operator_token.get().map(String::as_str);
+        let secrets = self.node.config.security.secrets().chain(operators);
         let signed = self.logins.signed_tokens.as_ref();
         let Client { addr, speaks_tls: by_tls, reads_only, names: _ } = credentials.client;
         let asker = credentials.client.holder().into();
-        let shown = Shown::of(credentials, secrets.into_iter().flatten(), signed);
+        let shown = Shown::of(credentials, secrets, signed);
         Caller {
             service: Arc::clone(self),
             asker,

@@ -56,6 +56,9 @@ pub trait PeerCall {
     /// Whether members may speak on the connection by which it came.
     fn is_for_peers(&self) -> bool;
 
+    /// Whether the handshake of that connection has proven the cluster's secret.
+    fn knows_secret(&self) -> bool;
+
     /// Takes note that a member is known to speak on that connection.
     fn note_peer(&self);
 
@@ -93,12 +96,10 @@ impl Service {
         mut call: impl PeerCall,
     ) -> Result<(&'static str, PeerAnswer), Error> {
         if path == GREETING {
-            // Asked before the sender and this node need to share a cluster; the secret is proven in the
-            // greeting itself.
-            check_connection(&call)?;
-            inbound.admit_greeting(call.header(HEADER_TO))?;
+            // Asked before the sender and this node need to share a cluster.
+            inbound.admit_greeting(headers(&call)?)?;
             let greeting = read(inbound, &mut call, MAX_GREETING_BYTES).await?;
-            return self.json(&self.members.introduce(parse(&greeting)?).await?);
+            return self.json(&self.members.introduce(parse(&greeting)?, call.knows_secret()).await?);
         }
         let sender = admit(inbound, &call)?;
         // A body of any other type is read as JSON, so that a bare `curl -d` works.
@@ -170,19 +171,22 @@ impl Service {
     }
 }
 
-/// Refuses a call on whose connection members may not speak.
-fn check_connection(call: &impl PeerCall) -> Result<(), Refusal> {
-    if call.is_for_peers() { Ok(()) } else { Err(Refusal::Unauthorized) }
-}
-
-fn admit(inbound: &Inbound, call: &impl PeerCall) -> Result<Sender, Refusal> {
-    check_connection(call)?;
-    let sender = inbound.admit(Headers {
+/// The envelope of a call, unless members may not speak on its connection.
+fn headers(call: &impl PeerCall) -> Result<Headers<'_>, Refusal> {
+    if !call.is_for_peers() {
+        return Err(Refusal::Unauthorized);
+    }
+    Ok(Headers {
         cluster: call.header(HEADER_CLUSTER),
         from: call.header(HEADER_FROM),
         to: call.header(HEADER_TO),
         bearer: call.header("authorization").and_then(|value| value.strip_prefix("Bearer ")),
-    })?;
+        knows_secret: call.knows_secret(),
+    })
+}
+
+fn admit(inbound: &Inbound, call: &impl PeerCall) -> Result<Sender, Refusal> {
+    let sender = inbound.admit(headers(call)?)?;
     call.note_peer();
     Ok(sender)
 }

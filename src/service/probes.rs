@@ -125,7 +125,7 @@ impl Service {
     /// # Errors
     /// When no leader says how far the log goes, or this node does not get there in time.
     pub(super) async fn hear_of_rules(&self, patience: Duration) -> Result<(), Error> {
-        let is_asked = self.node.secret().is_some() || self.node.store.rules().is_enabled();
+        let is_asked = self.node.config.security.demands_secret() || self.node.store.rules().is_enabled();
         if is_asked || self.is_leader() {
             return Ok(());
         }

@@ -33,7 +33,7 @@ use super::support::PATIENCE;
 use super::support::cluster::{Builder, TestCluster};
 use super::support::http::{Answer, Http, Trouble};
 
-const SECRET: &str = "secret-of-the-cluster";
+const SECRET: &str = "the-secret-of-the-cluster";
 
 /// How long a stream may be silent before it counts as open.
 const SILENCE: Duration = Duration::from_secs(1);

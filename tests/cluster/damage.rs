@@ -331,7 +331,7 @@ async fn a_node_whose_last_batch_is_damaged_says_so_and_waits_until_the_others_h
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_finds_its_cluster_though_all_that_it_knew_were_replaced() {
-    let mut cluster = watchful().secret("correct-horse").form(3).await;
+    let mut cluster = watchful().secret("correct-horse-battery-staple").form(3).await;
     let load = Load::start_with(&cluster.http, &cluster.addrs(), 0..2);
     load.progress(50).await;
     let acknowledged = load.stop().await;

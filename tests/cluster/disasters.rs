@@ -18,7 +18,7 @@ use crate::support::load::{Acknowledged, Load};
 use crate::tls::Certificates;
 
 /// The secret that the manual has in `/etc/kvorum/secret`.
-const SECRET: &str = "correct-horse";
+const SECRET: &str = "correct-horse-battery-staple";
 
 /// Writes for a while, and gives what was acknowledged, which all nodes have then.
 async fn write_some(cluster: &TestCluster) -> BTreeMap<String, Acknowledged> {

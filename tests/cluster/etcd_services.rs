@@ -284,7 +284,7 @@ async fn the_last_voter_can_not_be_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_of_the_cluster_need_its_secret() {
-    let cluster = with_grpc().secret("open-sesame").form(1).await;
+    let cluster = with_grpc().secret("open-sesame-for-the-cluster").form(1).await;
     let mut client = maintenance_client(&cluster, 1).await;
     let moving = |headers: &[(&'static str, &str)]| {
         let mut request = Request::new(pb::MoveLeaderRequest { target_id: 1 });
@@ -299,8 +299,11 @@ async fn changes_of_the_cluster_need_its_secret() {
         assert_eq!(refused.code(), Code::PermissionDenied, "{headers:?}");
     }
     // As etcd's gateway takes tokens: with and without the name of the scheme.
-    let right =
-        [("token", "open-sesame"), ("authorization", "Bearer open-sesame"), ("authorization", "open-sesame")];
+    let right = [
+        ("token", "open-sesame-for-the-cluster"),
+        ("authorization", "Bearer open-sesame-for-the-cluster"),
+        ("authorization", "open-sesame-for-the-cluster"),
+    ];
     for headers in right {
         client.move_leader(moving(&[headers])).await.unwrap();
     }

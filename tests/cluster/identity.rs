@@ -17,10 +17,10 @@ use super::support::eventually;
 use super::support::http::{Answer, Http};
 use super::support::node::Mode;
 
-const SECRET: &str = "secret-of-the-cluster";
+const SECRET: &str = "the-secret-of-the-cluster";
 
 /// Of all users.
-const PASSWORD: &str = "correct-horse-battery-staple";
+const PASSWORD: &str = "correct-horse-battery-staple-battery-staple";
 
 fn base64(text: &str) -> String {
     STANDARD.encode(text)

@@ -60,6 +60,8 @@ mod replace;
 #[cfg(test)]
 mod restore;
 #[cfg(test)]
+mod secret;
+#[cfg(test)]
 mod single;
 #[cfg(test)]
 mod supervised;

@@ -73,11 +73,12 @@ async fn heartbeats_share_the_connections_that_are_there() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() {
-    let mut cluster = Builder::new().secret("correct-horse").form(3).await;
+    let mut cluster = Builder::new().secret("correct-horse-battery-staple").form(3).await;
     let before = cluster.settle().await;
     let ours = before.cluster_id.clone().unwrap();
     let named = [("x-kvorum-cluster", ours.as_str()), ("x-kvorum-to", "1")];
-    let wrong = [named[0], named[1], ("authorization", "Bearer wrong-horse")];
+    // It is proven in a handshake, and saying it makes no member.
+    let said = [named[0], named[1], ("authorization", "Bearer correct-horse-battery-staple")];
     for path in [
         "/vote",
         "/pre-vote",
@@ -90,7 +91,7 @@ async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() 
         "/peer-status",
     ] {
         send(&cluster, 1, path, &named, &coup(2)).await.error(401, "unauthorized");
-        send(&cluster, 1, path, &wrong, &coup(2)).await.error(401, "unauthorized");
+        send(&cluster, 1, path, &said, &coup(2)).await.error(401, "unauthorized");
     }
     for (method, path, body) in [
         ("POST", "/init", "[]"),
@@ -105,7 +106,7 @@ async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() 
     ] {
         let bare = cluster.http.with_secret(None);
         bare.call(method, cluster.addr(1), path, &[], body).await.error(401, "unauthorized");
-        let guess = cluster.http.with_secret(Some("wrong-horse"));
+        let guess = cluster.http.with_secret(Some("wrong-horse-battery-staple"));
         guess.call(method, cluster.addr(1), path, &[], body).await.error(401, "unauthorized");
     }
     assert_eq!(essence(&cluster.settle().await), essence(&before));
@@ -115,12 +116,12 @@ async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() 
     assert_eq!(client.get(cluster.addr(3), "/v1/kv/k").await.ok().text(), "v");
 
     // A node with another secret, or with none, is no node of this cluster.
-    let mut strangers = Builder::new().secret("wrong-horse").beside_another().start(1).await;
+    let mut strangers = Builder::new().secret("wrong-horse-battery-staple").beside_another().start(1).await;
     strangers.add_node(9).await;
     let body = json!([9, strangers.addr(9)]);
-    for secret in [Some("wrong-horse"), None] {
+    for secret in [Some("wrong-horse-battery-staple"), None] {
         strangers.node(9).kill();
-        strangers.node(9).options_mut().cluster_secret = secret.map(|secret| secret.to_owned().into());
+        strangers.node(9).secret = secret.map(str::to_owned);
         strangers.node(9).start().await;
         let refused = cluster.http.post(cluster.addr(1), "/add-learner", &body).await;
         let (message, _) = refused.error(409, "wrong_node");

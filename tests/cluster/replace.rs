@@ -128,11 +128,11 @@ async fn a_cluster_is_founded_on_one_node_and_the_others_join_by_themselves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_not_taken_in_says_why_and_what_to_do() {
-    let cluster = Builder::new().secret("correct-horse").form(1).await;
+    let cluster = Builder::new().secret("correct-horse-battery-staple").form(1).await;
     let join = vec![cluster.addr(1).to_owned()];
     for (secret, id, advice) in [
-        ("wrong-horse", 2, "start all nodes with the same --cluster-secret-file"),
-        ("correct-horse", 1, "[1] are taken, 2 is free"),
+        ("wrong-horse-battery-staple", 2, "start all nodes with the same --cluster-secret-file"),
+        ("correct-horse-battery-staple", 1, "[1] are taken, 2 is free"),
     ] {
         let outside = Builder::new().secret(secret).beside_another();
         let mut outside = outside.options(|options| options.join = Some(join.clone())).start(0).await;

@@ -13,12 +13,12 @@ use serde_json::json;
 use super::support::cluster::{Builder, TestCluster};
 use super::support::http::Http;
 
-const PASSWORD: &str = "correct-horse-battery-staple";
+const PASSWORD: &str = "correct-horse-battery-staple-battery-staple";
 
 /// A cluster that asks who calls: `bob` may read and write what begins with `b/`. Its own client has
 /// the secret, and may do everything.
 async fn guarded(nodes: u64) -> TestCluster {
-    let builder = Builder::new().secret("secret-of-the-cluster");
+    let builder = Builder::new().secret("the-secret-of-the-cluster");
     let cluster = builder.options(|options| options.bcrypt_cost = Some(4)).form(nodes).await;
     let key = |text: &str| STANDARD.encode(text);
     for (path, body) in [

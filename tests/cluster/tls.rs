@@ -222,7 +222,7 @@ async fn lists_members_by(scheme: &str, http: &Http, addr: &str) {
 }
 
 /// Waits until each node has caught up, while writes go on.
-async fn all_are_ready(cluster: &TestCluster) {
+pub(crate) async fn all_are_ready(cluster: &TestCluster) {
     for addr in cluster.addrs() {
         eventually("a node is ready", async || {
             let answer = cluster.http.get(&addr, "/ready").await;
@@ -234,8 +234,17 @@ async fn all_are_ready(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_goes_from_plain_text_to_tls_node_by_node() {
+    Box::pin(goes_over_to_tls(Builder::new())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_a_secret_gets_certificates_node_by_node() {
+    Box::pin(goes_over_to_tls(Builder::new().secret("correct-horse-battery-staple"))).await;
+}
+
+async fn goes_over_to_tls(builder: Builder) {
     let certificates = Certificates::new("a cluster");
-    let mut cluster = Builder::new().form(3).await;
+    let mut cluster = builder.form(3).await;
     let load = Load::start(&cluster.addrs(), 3);
     // First each node gets certificates, and speaks both.
     for id in cluster.ids() {

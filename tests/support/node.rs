@@ -47,7 +47,8 @@ pub(crate) struct TestNode {
     pub(crate) advertised: String,
     dir: PathBuf,
     options: Options,
-    secret: Option<String>,
+    /// The cluster's secret with which it starts the next time.
+    pub(crate) secret: Option<String>,
     /// How many files its process may open, if not as many as this one.
     pub(crate) open_files: Option<usize>,
     /// The line of a shell that starts it, in place of its options.

@@ -46,6 +46,8 @@ impl Credentials {
             (Some((name, password)), None) => Some(basic(&name, &password)?),
             (None, token) => token.map(|token| bearer("token", token)).transpose()?,
         };
+        // The nodes' file has two while one replaces the other.
+        let secret = secret.map(|text| text.split_ascii_whitespace().next().unwrap_or(text));
         Ok(Self { user, secret: secret.map(|secret| bearer("cluster secret", secret)).transpose()? })
     }
 
@@ -85,7 +87,7 @@ mod tests {
 
     fn credentials(user: bool, secret: bool) -> Credentials {
         let user = user.then(|| ("bob".to_owned(), "pass:word".to_owned()));
-        Credentials::new(user, None, secret.then_some("hush")).unwrap()
+        Credentials::new(user, None, secret.then_some("hush\nnext")).unwrap()
     }
 
     #[test]
@@ -118,7 +120,7 @@ mod tests {
             Credentials::new(user("a:b"), None, None),
             Credentials::new(user("bob"), Some("t"), None),
             Credentials::new(None, Some("a\nb"), None),
-            Credentials::new(None, None, Some("a\nb")),
+            Credentials::new(None, None, Some("a\0b")),
         ];
         for refused in refused {
             assert!(matches!(refused, Err(Error::InvalidInput(_))));

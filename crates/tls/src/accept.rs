@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::server::Acceptor as Hello;
+use rustls::ServerConfig;
+use rustls::server::{Acceptor as Hello, ClientHello};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -17,9 +18,10 @@ use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use crate::cause::Cause;
 use crate::handshakes::Handshakes;
 use crate::refusals::Refusals;
+use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;
-use crate::{HTTP_1, PEER_PROTOCOL, verify};
+use crate::{HTTP_1, PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, SECRET_PROTOCOL, verify};
 
 /// The byte that opens a handshake.
 const HANDSHAKE: u8 = 0x16;
@@ -53,7 +55,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    fn takes_plain_text(&self) -> bool {
+    /// Whether it does without the certificates of `tls`.
+    pub(crate) fn takes_plain_text(&self) -> bool {
         self.tls.is_none() || self.allows_plain_text
     }
 
@@ -72,6 +75,7 @@ pub struct Acceptor {
     /// `None` if they are not served.
     clients: Option<Policy>,
     peers: Option<Policy>,
+    secret: Option<Arc<ClusterSecret>>,
     patience: Duration,
     handshakes: Handshakes,
     refusals: Arc<Refusals>,
@@ -88,6 +92,17 @@ pub struct Accepted {
     pub is_for_clients: bool,
     /// Whether members may.
     pub is_for_peers: bool,
+    /// Whether the caller has proven that it knows the cluster's secret.
+    pub knows_secret: bool,
+}
+
+/// The terms of one handshake.
+struct Terms<'a> {
+    config: Arc<ServerConfig>,
+    /// The operator's files, unless the secret alone is proven.
+    tls: Option<&'a Tls>,
+    /// Whether they are those for members.
+    is_peers: bool,
 }
 
 /// Why a handshake failed, and with whom in mind.
@@ -113,7 +128,14 @@ impl Acceptor {
         refusals: Arc<Refusals>,
     ) -> Self {
         let handshakes = Handshakes::new(*HANDSHAKES.end());
-        Self { listener, protocols, clients, peers, patience: Duration::from_secs(10), handshakes, refusals }
+        let patience = Duration::from_secs(10);
+        Self { listener, protocols, clients, peers, secret: None, patience, handshakes, refusals }
+    }
+
+    /// The same, where members prove `secret` if there is one and members are served.
+    #[must_use]
+    pub fn with_secret(self, secret: Option<Arc<ClusterSecret>>) -> Self {
+        Self { secret: secret.filter(|_| self.peers.is_some()), ..self }
     }
 
     /// The same with another deadline for handshakes.
@@ -131,7 +153,7 @@ impl Acceptor {
 
     /// Whether nobody is met with TLS.
     pub fn is_plain(&self) -> bool {
-        [&self.clients, &self.peers].into_iter().flatten().all(|party| party.tls.is_none())
+        self.secret.is_none() && [&self.clients, &self.peers].into_iter().flatten().all(|it| it.tls.is_none())
     }
 
     /// Meets somebody who has connected; `None` if it was refused, which the log says then.
@@ -164,6 +186,7 @@ impl Acceptor {
             names: Arc::default(),
             is_for_clients: takes(&self.clients),
             is_for_peers: takes(&self.peers),
+            knows_secret: false,
         }
     }
 
@@ -177,12 +200,16 @@ impl Acceptor {
                 return Ok(Some(accepted));
             }
             if let Stream::Plain(mut stream) = accepted.stream {
-                refuse_plain_text(&mut stream, first.get(..seen).unwrap_or_default()).await;
+                let first = first.get(..seen).unwrap_or_default();
+                if first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE {
+                    refuse(&mut stream, "This port speaks TLS: use https:// instead of http://.").await;
+                }
+                farewell(&mut stream).await;
             }
             return Err(Refused { cause: Cause::PlainText, tls: None });
         }
         let mut hello = LazyConfigAcceptor::new(Hello::default(), stream);
-        let start = match (&mut hello).await {
+        let mut start = match (&mut hello).await {
             Ok(start) => start,
             Err(error) => {
                 if let Some(mut stream) = hello.take_io() {
@@ -191,59 +218,89 @@ impl Acceptor {
                 return Err(Refused { cause: Cause::of(&error), tls: None });
             }
         };
-        let names_peers =
-            start.client_hello().alpn().is_some_and(|mut named| named.any(|name| name == PEER_PROTOCOL));
-        let Some((tls, is_peers)) = self.terms(names_peers) else {
+        let Some(Terms { config, tls, is_peers }) = self.terms(&start.client_hello()) else {
+            // As a listener without any TLS answers, by which clients know what is wrong.
+            refuse(&mut start.io, "This port speaks plain text: use http:// instead of https://.").await;
+            farewell(&mut start.io).await;
             return Err(Refused { cause: Cause::Protocol, tls: None });
         };
-        let protocols: &[&[u8]] = if is_peers { &[PEER_PROTOCOL, HTTP_1] } else { self.protocols };
-        match start.into_stream(tls.server(protocols)).into_fallible().await {
-            Ok(stream) => Ok(Some(self.secured(stream, tls, is_peers))),
+        let mut stream = match start.into_stream(config).into_fallible().await {
+            Ok(stream) => stream,
             Err((error, mut stream)) => {
                 farewell(&mut stream).await;
-                Err(Refused { cause: Cause::of(&error), tls: Some(tls) })
+                return Err(Refused { cause: Cause::of(&error), tls });
             }
+        };
+        let chosen = stream.get_ref().1.alpn_protocol();
+        let has_to_prove = tls.is_none() || chosen == Some(PEER_AND_SECRET_PROTOCOL);
+        if let Some(secret) = self.secret.as_ref().filter(|_| has_to_prove) {
+            match secret.check(&mut stream).await {
+                Ok(true) => {}
+                Ok(false) => return Err(Refused { cause: Cause::Secret, tls }),
+                Err(error) => return Err(Refused { cause: Cause::of(&error), tls }),
+            }
+            return Ok(Some(Accepted { knows_secret: true, ..self.secured(stream, tls, is_peers) }));
         }
+        Ok(Some(self.secured(stream, tls, is_peers)))
     }
 
-    /// The terms for somebody who names the members' protocol or does not, and whether they are the
-    /// members'. If one party alone is met with TLS, everybody who speaks it is met so.
-    fn terms(&self, names_peers: bool) -> Option<(&Tls, bool)> {
-        let peers = self.peers.as_ref().and_then(|party| party.tls.as_deref()).map(|tls| (tls, true));
-        let clients = self.clients.as_ref().and_then(|party| party.tls.as_deref()).map(|tls| (tls, false));
-        if names_peers { peers.or(clients) } else { clients.or(peers) }
+    /// The terms for somebody who opens with `hello`. If one party alone has certificates, everybody who
+    /// speaks TLS is met with them. A member that offers what this node lacks is told so by the handshake.
+    fn terms(&self, hello: &ClientHello<'_>) -> Option<Terms<'_>> {
+        let names = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
+        let is_a_member = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(names);
+        let by_secret = || {
+            self.secret.as_ref().map(|secret| Terms { config: secret.server(), tls: None, is_peers: true })
+        };
+        let as_member = || {
+            let tls = self.peers.as_ref()?.tls.as_deref()?;
+            let protocols: &[&[u8]] = match self.secret {
+                Some(_) => &[PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, HTTP_1],
+                None => &[PEER_PROTOCOL, HTTP_1],
+            };
+            Some(Terms { config: tls.server(protocols), tls: Some(tls), is_peers: true })
+        };
+        let as_client = || {
+            let tls = self.clients.as_ref()?.tls.as_deref()?;
+            Some(Terms { config: tls.server(self.protocols), tls: Some(tls), is_peers: false })
+        };
+        if !is_a_member {
+            as_client().or_else(as_member)
+        } else if names(SECRET_PROTOCOL) && self.peers.as_ref().is_some_and(Policy::takes_plain_text) {
+            by_secret().or_else(as_member).or_else(as_client)
+        } else {
+            as_member().or_else(by_secret).or_else(as_client)
+        }
     }
 
     fn secured(
         &self,
         stream: tokio_rustls::server::TlsStream<TcpStream>,
-        tls: &Tls,
+        tls: Option<&Tls>,
         is_peers: bool,
     ) -> Accepted {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let names = certificate.filter(|_| tls.settings().names_users).map(verify::owner);
+        let names =
+            certificate.filter(|_| tls.is_some_and(|tls| tls.settings().names_users)).map(verify::owner);
         let takes = |party: &Option<Policy>| party.as_ref().is_some_and(Policy::takes_anybody);
         Accepted {
             names: names.unwrap_or_default(),
             is_for_clients: !is_peers || takes(&self.clients),
             is_for_peers: is_peers || takes(&self.peers),
+            knows_secret: false,
             stream: Stream::Tls(Box::new(TlsStream::Server(stream))),
         }
     }
 }
 
-/// Tells a client over HTTP/1.1 to use TLS.
-async fn refuse_plain_text(stream: &mut TcpStream, first: &[u8]) {
-    if first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE {
-        let body = "This port speaks TLS: use https:// instead of http://.\n";
-        let length = body.len();
-        let answer = format!(
-            "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}"
-        );
-        // It may have gone.
-        let _ = stream.write_all(answer.as_bytes()).await;
-    }
-    farewell(stream).await;
+/// Gives `advice` to a client, as an answer of HTTP/1.1 in plain text.
+async fn refuse(stream: &mut TcpStream, advice: &str) {
+    let length = advice.len() + 1;
+    let answer = format!(
+        "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{advice}\n"
+    );
+    // It may have gone.
+    let _ = stream.write_all(answer.as_bytes()).await;
 }
 
 /// Lets the other side read what it was told last. A connection that is closed while there is

@@ -7,6 +7,10 @@ use rustls::{AlertDescription, CertificateError, Error};
 
 use crate::tls::Settings;
 
+/// The words of both nodes, when their secrets differ.
+pub(crate) const OTHER_SECRET: &str =
+    "it has another cluster secret than this node; start all nodes with the same --cluster-secret-file";
+
 /// Why somebody who connected was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
@@ -38,6 +42,8 @@ pub enum Cause {
     Version,
     /// It wants a protocol that is not spoken here.
     Protocol,
+    /// It does not prove the cluster's secret.
+    Secret,
     /// It took too long.
     Silence,
     /// Too many connected at a time.
@@ -66,6 +72,7 @@ impl Cause {
             Self::Distrust => "distrust",
             Self::Version => "version",
             Self::Protocol => "protocol",
+            Self::Secret => "secret",
             Self::Silence => "silence",
             Self::Crowd => "crowd",
             Self::Left => "left",
@@ -143,7 +150,11 @@ impl Cause {
                  name that it bears"
             }
             Self::Version => "it speaks no version of TLS or no cipher that is allowed here",
-            Self::Protocol => "it wants a protocol that is not spoken on this port",
+            Self::Protocol => {
+                "it wants a protocol that is not spoken on this port; if it is a node, give all nodes a cluster \
+                 secret or none, and certificates for each other or none"
+            }
+            Self::Secret => OTHER_SECRET,
             Self::Silence => "its handshake took too long",
             Self::Crowd => "too many others have connected since",
             Self::Left => "it went away during the handshake; its own log may say why",
@@ -190,9 +201,6 @@ pub(crate) fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
             "it allows no version of TLS that this node speaks; compare tls_min_version"
-        }
-        AlertDescription::NoApplicationProtocol => {
-            "it is no member of this release's kind; compare the versions"
         }
         _ => return None,
     })

@@ -1,4 +1,8 @@
 //! How connections to peers are made.
+//!
+//! An address does not say what its node has, so a handshake offers the most that this node has. While a
+//! cluster changes over, a node that lacks it is called again with less. Each new connection begins with the
+//! most again: the other may have been given it meanwhile, and may refuse less from then on.
 
 use std::error::Error as StdError;
 use std::io;
@@ -7,97 +11,173 @@ use std::time::Duration;
 
 use kvorum_client_tls::plain_names;
 use rustls::pki_types::ServerName;
-use rustls::{CertificateError, Error, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::cause::{Cause, authorities, explain_alert, tls_error};
+use crate::accept::Policy;
+use crate::cause::{Cause, OTHER_SECRET, authorities, explain_alert, tls_error};
+use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;
+use crate::{HTTP_1, PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL};
 
 /// How long a handshake may take.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Why there is no connection with TLS.
+/// Why there is no connection to a peer. Each text says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The other side speaks plain text.
+    /// The other side has no certificates for nodes, and this one demands them.
     #[error(
-        "it speaks plain text, and this node TLS; give it certificates too, or start this node with \
+        "it has no certificates for nodes, and this node has; give it some too, or start this node with \
          --peer-allow-plaintext until it has some"
     )]
-    PlainText,
-    /// The handshake failed; the text says what to do.
+    NoCertificates,
+    /// The other side has no secret, or differs from this one in whether it has certificates.
+    #[error(
+        "it was started without a cluster secret, or only one of the two nodes has certificates for nodes; \
+         start all nodes with the same --cluster-secret-file, and all or none with certificates"
+    )]
+    NoSecret,
+    /// The other side does not prove this node's secret.
+    #[error("{OTHER_SECRET}")]
+    OtherSecret,
+    /// The handshake failed.
     #[error("{0}")]
     Refused(String),
+    /// Nobody took the connection.
+    #[error("no connection")]
+    Unreachable(#[source] Box<dyn StdError + Send + Sync>),
 }
 
-/// Makes connections to peers.
-#[derive(Debug, Clone)]
+/// Makes connections to peers; by default in plain text.
+#[derive(Debug, Clone, Default)]
 pub struct Connector {
-    tls: Arc<Tls>,
-    allows_plain_text: bool,
+    policy: Policy,
+    secret: Option<Arc<ClusterSecret>>,
 }
 
 impl Connector {
-    /// A connector on the terms of `tls`, as they are at each connection.
-    pub fn new(tls: Arc<Tls>, allows_plain_text: bool) -> Self {
-        Self { tls, allows_plain_text }
+    /// A connector on the terms of `policy`, as they are at each connection, which proves `secret`.
+    pub fn new(policy: Policy, secret: Option<Arc<ClusterSecret>>) -> Self {
+        Self { policy, secret }
     }
 
-    /// Whether a peer that speaks no TLS may be called in plain text.
-    pub fn allows_plain_text(&self) -> bool {
-        self.allows_plain_text
-    }
-
-    /// Shakes hands over `stream` with the peer that is called `host`.
+    /// Connects to the peer that is called `host`, over connections that `dial` makes.
     ///
     /// # Errors
     /// See [`ConnectError`].
-    pub async fn connect(&self, stream: TcpStream, host: &str) -> Result<Stream<TcpStream>, ConnectError> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            ConnectError::Refused(format!(
-                "no certificate can bear its name {host:?}; have it advertise another"
-            ))
-        })?;
-        let connector = TlsConnector::from(self.tls.client());
-        match timeout(PATIENCE, Box::pin(connector.connect(name, stream))).await {
-            Ok(Ok(stream)) => Ok(Stream::Tls(Box::new(TlsStream::Client(stream)))),
-            Ok(Err(error)) => Err(self.failed(&error, host)),
-            Err(_) => Err(ConnectError::Refused(format!("its handshake took longer than {PATIENCE:?}"))),
+    pub async fn connect<Dialed, E>(
+        &self,
+        mut dial: impl FnMut() -> Dialed,
+        host: &str,
+    ) -> Result<Stream<TcpStream>, ConnectError>
+    where
+        Dialed: Future<Output = Result<TcpStream, E>>,
+        E: StdError + Send + Sync + 'static,
+    {
+        let unreachable = |error: E| ConnectError::Unreachable(error.into());
+        let demands_secret = self.secret.as_ref().is_some_and(|secret| secret.is_demanded());
+        let mut offers = Vec::new();
+        if let Some(tls) = &self.policy.tls {
+            let name = ServerName::try_from(host.to_owned()).map_err(|_| {
+                let reason = format!("no certificate can bear its name {host:?}; have it advertise another");
+                ConnectError::Refused(reason)
+            })?;
+            let protocols: &[&[u8]] = match &self.secret {
+                Some(_) if demands_secret => &[PEER_AND_SECRET_PROTOCOL],
+                Some(_) => &[PEER_AND_SECRET_PROTOCOL, PEER_PROTOCOL, HTTP_1],
+                None => &[PEER_PROTOCOL, HTTP_1],
+            };
+            offers.push((tls.client(protocols), name, Some(&**tls)));
+        }
+        if let Some(secret) = self.secret.as_ref().filter(|_| self.policy.takes_plain_text()) {
+            let (config, name) = secret.client();
+            offers.push((config, name, None));
+        }
+        for (config, name, tls) in offers {
+            let stream = dial().await.map_err(unreachable)?;
+            let shaken = timeout(PATIENCE, Box::pin(self.shake_hands(stream, config, name, tls.is_none())));
+            match shaken.await {
+                Ok(Ok(stream)) => return stream.ok_or(ConnectError::OtherSecret),
+                Ok(Err(error)) if lacks_the_offer(&error) => {}
+                Ok(Err(error)) => return Err(ConnectError::Refused(explain(&error, tls, host))),
+                Err(_) => {
+                    return Err(ConnectError::Refused(format!(
+                        "its handshake took longer than {PATIENCE:?}"
+                    )));
+                }
+            }
+        }
+        if demands_secret {
+            Err(ConnectError::NoSecret)
+        } else if self.policy.takes_plain_text() {
+            dial().await.map(Stream::Plain).map_err(unreachable)
+        } else {
+            Err(ConnectError::NoCertificates)
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
-    fn failed(&self, error: &io::Error, host: &str) -> ConnectError {
-        let settings = self.tls.settings();
-        let text = match tls_error(error) {
-            Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => return ConnectError::PlainText,
-            Some(Error::AlertReceived(alert)) => explain_alert(*alert)
-                .map_or_else(|| format!("it ended the handshake ({alert:?}); its log says why"), str::to_owned),
-            Some(Error::InvalidCertificate(wrong)) => match wrong {
-                CertificateError::NotValidForNameContext { presented, .. } => {
-                    let names = plain_names(presented);
-                    format!(
-                        "its certificate is for {names} and not for {host}; give it one for {host}, or have it \
-                         advertise a name of its certificate"
-                    )
-                }
-                CertificateError::UnknownIssuer => {
-                    format!("its certificate is not signed by {}; add its authority there", authorities(settings))
-                }
-                CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                    "its certificate is not made for servers; members need the usages serverAuth and clientAuth"
-                        .to_owned()
-                }
-                _ => Cause::of(error).explain(Some(settings)),
-            },
-            Some(Error::InvalidCertRevocationList(_)) => Cause::List.explain(Some(settings)),
-            Some(other) => other.to_string(),
-            None => format!("the connection ended during the handshake: {error}"),
-        };
-        ConnectError::Refused(text)
+    /// `None` if the secret had to be proven and was not. That is so `without_files` whatever the other side
+    /// chooses: it must not get past the proof by choosing no protocol.
+    async fn shake_hands(
+        &self,
+        stream: TcpStream,
+        config: Arc<ClientConfig>,
+        name: ServerName<'static>,
+        without_files: bool,
+    ) -> io::Result<Option<Stream<TcpStream>>> {
+        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
+        let is_chosen = stream.get_ref().1.alpn_protocol() == Some(PEER_AND_SECRET_PROTOCOL);
+        if let Some(secret) = &self.secret
+            && (secret.is_demanded() || without_files || is_chosen)
+            && !secret.prove(&mut stream).await?
+        {
+            return Ok(None);
+        }
+        Ok(Some(Stream::Tls(Box::new(TlsStream::Client(stream)))))
+    }
+}
+
+/// Whether the other side speaks plain text, or none of the protocols that it was offered.
+fn lacks_the_offer(error: &io::Error) -> bool {
+    matches!(
+        tls_error(error),
+        Some(
+            Error::InvalidMessage(InvalidMessage::InvalidContentType)
+                | Error::AlertReceived(AlertDescription::NoApplicationProtocol)
+        )
+    )
+}
+
+/// The failure of a handshake with `host`, by the files of `tls` if it was made with any, and what to do.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
+fn explain(error: &io::Error, tls: Option<&Tls>, host: &str) -> String {
+    match (tls_error(error), tls.map(Tls::settings)) {
+        (Some(Error::AlertReceived(alert)), _) => explain_alert(*alert)
+            .map_or_else(|| format!("it ended the handshake ({alert:?}); its log says why"), str::to_owned),
+        (Some(Error::InvalidCertificate(wrong)), Some(settings)) => match wrong {
+            CertificateError::NotValidForNameContext { presented, .. } => {
+                let names = plain_names(presented);
+                format!(
+                    "its certificate is for {names} and not for {host}; give it one for {host}, or have it \
+                     advertise a name of its certificate"
+                )
+            }
+            CertificateError::UnknownIssuer => {
+                format!("its certificate is not signed by {}; add its authority there", authorities(settings))
+            }
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+                "its certificate is not made for servers; members need the usages serverAuth and clientAuth"
+                    .to_owned()
+            }
+            _ => Cause::of(error).explain(Some(settings)),
+        },
+        (Some(Error::InvalidCertRevocationList(_)), settings) => Cause::List.explain(settings),
+        (Some(other), _) => other.to_string(),
+        (None, _) => format!("the connection ended during the handshake: {error}"),
     }
 }
 

@@ -8,6 +8,8 @@
 //! first ([`PEER_PROTOCOL`]), so that other authorities and names may count for them. Nothing here
 //! needs or sets a provider of cryptography for the whole process.
 //!
+//! - Members that have a [`ClusterSecret`] speak TLS with or without files, and prove the secret to each other
+//!   as the last step of the handshake.
 //! - The first byte of a connection tells TLS from plain text, so one port serves both.
 //! - Files are looked at every two seconds, by their content, and not watched. That notices links that were
 //!   moved, and files that are replaced one after the other count once they fit each other. A new
@@ -24,6 +26,7 @@ mod connect;
 mod files;
 mod handshakes;
 mod refusals;
+mod secret;
 mod self_signed;
 mod stream;
 mod tls;
@@ -35,6 +38,7 @@ pub use connect::{ConnectError, Connector, refused_certificate};
 pub use files::{Error, Expiry, Files, Owner};
 pub use kvorum_client_tls::{AnyServer, provider};
 pub use refusals::Refusals;
+pub use secret::ClusterSecret;
 pub use self_signed::SelfSigned;
 pub use stream::Stream;
 pub use tls::{Look, Settings, Tls, Version, keep_up_to_date};
@@ -42,6 +46,12 @@ pub use verify::Names;
 
 /// The protocol that members name in their handshakes with each other.
 pub const PEER_PROTOCOL: &[u8] = b"kvorum-peer";
+
+/// The protocol of members who prove the cluster's secret, and have no certificates of the operator's.
+pub const SECRET_PROTOCOL: &[u8] = b"kvorum-secret";
+
+/// The protocol of members who show such certificates, and prove the secret too.
+pub const PEER_AND_SECRET_PROTOCOL: &[u8] = b"kvorum-peer+secret";
 
 /// HTTP/1.1, as handshakes name it.
 pub const HTTP_1: &[u8] = b"http/1.1";

@@ -18,6 +18,8 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 
+mod secret;
+
 /// Far beyond what a handshake takes, so that a hang fails instead of waiting.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -458,10 +460,10 @@ async fn handshakes_beyond_their_number_end_the_oldest() {
 
 /// Members that call each other, and how their port is served.
 async fn call(caller: &Arc<Tls>, door: &Door, host: &str) -> (Option<Accepted>, Result<String, String>) {
-    let connector = Connector::new(Arc::clone(caller), false);
+    let connector = Connector::new(Policy { tls: Some(Arc::clone(caller)), allows_plain_text: false }, None);
     door.meet(async {
-        let mut stream =
-            connector.connect(door.dial().await, host).await.map_err(|error| error.to_string())?;
+        let dial = || TcpStream::connect(door.listener.local_addr().unwrap());
+        let mut stream = connector.connect(dial, host).await.map_err(|error| error.to_string())?;
         let mut told = String::new();
         match stream.read_to_string(&mut told).await {
             Ok(_) => Ok(told),
@@ -530,18 +532,6 @@ async fn each_member_says_what_is_wrong_with_the_other() {
     let choosy = load(Settings { names: Names::Common(vec!["kv9".to_owned()]), ..member("kv4") });
     let (_, told) = call(&choosy, &door, "localhost").await;
     assert!(told.as_ref().is_err_and(|error| error.contains("allowed names")), "{told:?}");
-}
-
-#[tokio::test]
-async fn a_peer_in_plain_text_is_known_as_one() {
-    let folder = Folder::new();
-    let tls = Tls::load(members(folder.member("kv1"))).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (mut old, _) = listener.accept().await.unwrap();
-    old.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
-    let error = Connector::new(tls, true).connect(stream, "localhost").await.unwrap_err();
-    assert!(matches!(error, ConnectError::PlainText), "{error}");
 }
 
 #[tokio::test]

@@ -15,7 +15,6 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use crate::files::{Contents, Error, Expiry, Files, Material, Part};
 use crate::self_signed::SelfSigned;
 use crate::verify::{ClientVerifier, Names, ServerVerifier};
-use crate::{HTTP_1, PEER_PROTOCOL};
 
 static FROM_1_2: [&SupportedProtocolVersion; 2] = [&rustls::version::TLS13, &rustls::version::TLS12];
 static ONLY_1_3: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
@@ -64,7 +63,7 @@ pub struct Settings {
 #[derive(Debug)]
 struct Made {
     server: ServerConfig,
-    client: Arc<ClientConfig>,
+    client: ClientConfig,
     expiries: Vec<Expiry>,
     /// Why others will not accept the node's certificate, if they won't.
     doubt: Option<&'static str>,
@@ -121,10 +120,9 @@ impl Made {
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-        client.alpn_protocols = vec![PEER_PROTOCOL.to_vec(), HTTP_1.to_vec()];
         // Members that are called show their certificate each time as well.
         client.resumption = Resumption::disabled();
-        Ok(Self { server, client: Arc::new(client), expiries, doubt })
+        Ok(Self { server, client, expiries, doubt })
     }
 }
 
@@ -285,9 +283,11 @@ impl Tls {
         Arc::new(server)
     }
 
-    /// The side of those who connect, as of now.
-    pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.made.load().client)
+    /// The side of those who connect, as of now, which offer `protocols`.
+    pub(crate) fn client(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
+        let mut client = self.made.load().client.clone();
+        client.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+        Arc::new(client)
     }
 }
 

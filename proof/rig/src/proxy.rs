@@ -2,7 +2,7 @@
 //!
 //! A connection belongs to one sender for good (nodes keep connections by target): to the node
 //! from whose own address it comes, which the torture's library sees to; without that library,
-//! to the one that the first request names in `x-kvorum-from`; else to the clients. Bytes from
+//! to the one that its handshake or its first request names; else to the clients. Bytes from
 //! the sender obey the link sender → target, and bytes back the link target → sender.
 //! Bytes on a cut link are held back, as a real partition does, and delivered late, also
 //! when the sender is gone by then.
@@ -130,10 +130,6 @@ impl Front {
             Callers::Peers => loop {
                 if let Some(node) = node_at(sender.peer_addr()?.ip()) {
                     break node;
-                }
-                // Bytes of TLS can't be read here.
-                if head.first() == Some(&HANDSHAKE) {
-                    break CLIENTS;
                 }
                 if let Some(from) = sender_of(&head) {
                     break from;
@@ -267,9 +263,16 @@ struct Piece {
     ready: Instant,
 }
 
-/// The sender that a whole request head names; the clients for someone who is no node.
+/// The sender that a whole request head or first record of TLS names; the clients for someone who is no node.
 fn sender_of(head: &[u8]) -> Option<NodeId> {
     let text = String::from_utf8_lossy(head);
+    if head.first() == Some(&HANDSHAKE) {
+        let [_, _, _, high, low, record @ ..] = head else { return None };
+        // Nodes that have a secret and no certificates open with `node-ID.kvorum`.
+        let named = text.split_once(".kvorum").and_then(|(before, _)| before.rsplit_once("node-"));
+        let is_whole = record.len() >= usize::from(u16::from_be_bytes([*high, *low]));
+        return is_whole.then(|| named.and_then(|(_, id)| id.parse().ok()).unwrap_or(CLIENTS));
+    }
     let (head, _) = text.split_once("\r\n\r\n")?;
     let named = head.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;

@@ -58,6 +58,10 @@ impl PeerCall for Call<'_> {
         true
     }
 
+    fn knows_secret(&self) -> bool {
+        false
+    }
+
     fn note_peer(&self) {}
 
     async fn body(&mut self, _most: usize) -> Result<Bytes, Error> {

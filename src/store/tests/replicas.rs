@@ -385,13 +385,8 @@ async fn whoever_is_answered_finds_the_write() {
     let log = RocksLogStore::open(&data.log(), LogOptions::default(), Arc::new(|_| {})).unwrap();
     let store =
         StateMachineStore::open(&data, &small(), log.durable(), InflightBytes::new(usize::MAX)).unwrap();
-    let transport = Transport::over(
-        crate::openraft_network::Carrier::default(),
-        Arc::clone(&data),
-        None,
-        Encoding::Binary,
-    )
-    .unwrap();
+    let transport =
+        Transport::over(crate::openraft_network::Carrier::default(), Arc::clone(&data), Encoding::Binary);
     let network = Network::new(transport, Pace { bytes_per_second: 0 });
     let config = Arc::new(openraft::Config::default().validate().unwrap());
     let raft = crate::Raft::new(NODE, config, network, log.clone(), store.clone()).await.unwrap();

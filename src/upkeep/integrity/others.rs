@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use subtle::ConstantTimeEq as _;
 
 use super::judgement::is_majority;
 use crate::NodeId;
@@ -41,7 +40,6 @@ const RECOVER: &str = "stop all nodes and make a new cluster of their folders (`
 pub struct Waiting {
     data: Arc<DataDir>,
     transport: Transport,
-    secret: Option<String>,
     /// True if a caller has to prove nothing to count as a member.
     believes_anybody: bool,
     /// The reason to wait, and what to do.
@@ -56,15 +54,15 @@ pub struct Call<'a> {
     from: NodeId,
     cluster: Option<&'a str>,
     addr: Option<&'a str>,
-    bearer: Option<&'a str>,
+    knows_secret: bool,
 }
 
 impl<'a> Call<'a> {
-    /// The call whose headers `header` looks up, and that shows the secret `bearer`; `None` if no node makes
-    /// it.
-    pub fn of(header: impl Fn(&str) -> Option<&'a str>, bearer: Option<&'a str>) -> Option<Self> {
+    /// The call whose headers `header` looks up, and whose caller `knows_secret` or does not; `None` if no
+    /// node makes it.
+    pub fn of(header: impl Fn(&str) -> Option<&'a str>, knows_secret: bool) -> Option<Self> {
         let from = header(HEADER_FROM)?.parse().ok()?;
-        Some(Self { from, cluster: header(HEADER_CLUSTER), addr: header(HEADER_ADDR), bearer })
+        Some(Self { from, cluster: header(HEADER_CLUSTER), addr: header(HEADER_ADDR), knows_secret })
     }
 }
 
@@ -82,14 +80,13 @@ enum Standing {
 }
 
 impl Waiting {
-    /// The node that owns `data`, calls the others by `transport`, and proves that it knows `secret`.
-    pub fn new(data: Arc<DataDir>, transport: Transport, secret: Option<&str>) -> Self {
+    /// The node that owns `data`, calls the others by `transport`, and `demands_secret` of them or does not.
+    pub fn new(data: Arc<DataDir>, transport: Transport, demands_secret: bool) -> Self {
         Self {
             // Members of a cluster with users prove themselves by a key, which is not at hand here.
-            believes_anybody: secret.is_none() && lets_anybody_in(&data),
+            believes_anybody: !demands_secret && lets_anybody_in(&data),
             data,
             transport,
-            secret: secret.map(str::to_owned),
             obstacle: Mutex::new("it asks the others whether they can do without it".to_owned()),
             caller: Mutex::default(),
         }
@@ -107,10 +104,7 @@ impl Waiting {
     }
 
     fn is_of_member(&self, call: &Call<'_>) -> bool {
-        let given = call.bearer.unwrap_or_default().as_bytes();
-        let knows = |secret: &String| bool::from(secret.as_bytes().ct_eq(given));
-        call.cluster == self.cluster().as_deref()
-            && (self.believes_anybody || self.secret.as_ref().is_some_and(knows))
+        call.cluster == self.cluster().as_deref() && (self.believes_anybody || call.knows_secret)
     }
 
     fn cluster(&self) -> Option<String> {
@@ -157,7 +151,7 @@ impl Waiting {
     }
 
     async fn greet(&self, id: NodeId, addr: &str) -> Result<Introduction, CallError> {
-        greet(&self.transport, &self.data, self.secret.as_deref(), id, addr, None).await
+        greet(&self.transport, id, addr, None).await
     }
 
     /// The members as one of `roster` knows them, or a leader that has called, if they have changed since and
@@ -318,25 +312,19 @@ mod tests {
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
         data.found(ClusterId(7)).unwrap();
         let (mine, other) = (ClusterId(7).to_string(), ClusterId(8).to_string());
-        for (secret, cluster, bearer, is_asked) in [
-            (Some("horse"), &mine, Some("horse"), true),
-            (Some("horse"), &other, Some("horse"), false),
-            (Some("horse"), &mine, Some("battery"), false),
-            (Some("horse"), &mine, None, false),
+        for (demands_secret, cluster, knows_secret, is_asked) in [
+            (true, &mine, true, true),
+            (true, &other, true, false),
+            (true, &mine, false, false),
             // No state says that anybody may speak.
-            (None, &mine, None, false),
+            (false, &mine, false, false),
         ] {
-            let transport = Transport::over(
-                crate::openraft_network::Carrier::default(),
-                Arc::clone(&data),
-                secret,
-                Encoding::Binary,
-            )
-            .unwrap();
-            let waiting = Waiting::new(Arc::clone(&data), transport, secret);
-            let call = Call { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), bearer };
+            let carrier = crate::openraft_network::Carrier::default();
+            let transport = Transport::over(carrier, Arc::clone(&data), Encoding::Binary);
+            let waiting = Waiting::new(Arc::clone(&data), transport, demands_secret);
+            let call = Call { from: 4, cluster: Some(cluster), addr: Some("10.0.0.4:21001"), knows_secret };
             assert_eq!(waiting.refuse(Some(call)).0, Refusal::DAMAGED_LOG);
-            assert_eq!(waiting.caller.lock().is_some(), is_asked, "{secret:?} {call:?}");
+            assert_eq!(waiting.caller.lock().is_some(), is_asked, "{demands_secret} {call:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 pub const IMAGE_BYTES: u64 = 8 << 30;
 
 /// Protects nothing.
-const SECRET: &str = "torture";
+const SECRET: &str = "the-secret-of-the-torture";
 
 /// The choices for a whole run.
 #[derive(Debug, Clone)]
