@@ -32,7 +32,7 @@ pub const ROOT: &str = "root";
 /// alarms too.
 pub const MONITORING: &str = "kvorum:monitoring";
 
-/// The beginning of the key that members share, by which it is told from a secret of the operator's.
+/// The beginning of the key that members share.
 pub const MEMBERS_KEY: &str = "members-";
 
 /// The caller of a request, as it is judged.

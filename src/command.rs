@@ -36,7 +36,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// Every command begins with the level that it needs, and a cluster has one that all its
 /// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
 /// proposed, and where it is met in a log all the same, the node stops rather than diverge.
-pub const FEATURE_LEVEL: u8 = 3;
+pub const FEATURE_LEVEL: u8 = 4;
 /// The highest revision that revisions can be moved on to: half of what programs that read JSON
 /// keep exact, so that the other half is left for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
@@ -50,6 +50,8 @@ pub const SHARING_LEVEL: u8 = 2;
 pub const QUOTA_LEVEL: u8 = 2;
 /// The level from which on members have cards.
 pub const CARD_LEVEL: u8 = 3;
+/// The level from which on members show each other passes, and not their key.
+pub const PASS_LEVEL: u8 = 4;
 
 /// What a write demands of the key before it happens (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

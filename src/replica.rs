@@ -26,7 +26,7 @@ use crate::members::Members;
 use crate::mutants::Mutant;
 use crate::openraft_network::snapshot_sender::Pace;
 use crate::openraft_network::wire::Encoding;
-use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport};
+use crate::openraft_network::{Carrier, Inbound, Network, Suffrage, Transport, members_key};
 use crate::service::{Service, SignedTokens};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError};
 use crate::store::rebuilding::Rebuilding;
@@ -185,6 +185,12 @@ pub async fn start_replica(
             let damage = store.damage().or_else(|| log.damage());
             damage.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
         })?;
+    if !demands_secret && store.rules().members_key().is_none() {
+        let unapplied = store.applied_index().load(Ordering::Acquire) + 1;
+        if let Some(key) = members_key::logged(log.clone(), unapplied).await {
+            transport.go_by(key);
+        }
+    }
     let standing = raft.clone();
     let stand = move |may| standing.runtime_config().elect(may);
     let suffrage = Suffrage::new(Arc::clone(&data), log.durable(), runtime.clone(), stand)?;

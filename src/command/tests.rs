@@ -307,9 +307,10 @@ fn a_command_begins_with_the_feature_level_that_it_needs() {
     let named = Command::put("k", "v").by(user).encode();
     let origin = [[2, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
     assert_eq!(named.as_bytes(), &[&origin, &written[1..]].concat());
-    let newer = Proposal::from_bytes(Bytes::from_static(&[4, 0, 0, 1]));
-    assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found: 4, known: 3 }));
-    assert_eq!(newer.feature_level(), 4);
+    let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
+    let newer = Proposal::from_bytes(vec![found, 0, 0, 1].into());
+    assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
+    assert_eq!(newer.feature_level(), found);
 }
 
 #[test]

@@ -15,16 +15,15 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
 use openraft::storage::Snapshot;
-use subtle::ConstantTimeEq as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::members_key;
 use super::plausible::{Implausible, check_append, check_snapshot, check_transfer, check_vote};
 use super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::suffrage::Suffrage;
 use super::traffic::Exchange;
 use super::transport::Transport;
 use super::wire::{Encoding, FrameDecoder, Message, WireError, encode_frame};
-use crate::access::MEMBERS_KEY;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::tasks::{self, Handle};
@@ -282,23 +281,15 @@ impl Inbound {
     /// Checks the key that the members share, in constant time. It stands in for the secret as soon as
     /// callers are asked who they are: nobody else may pass for a member then.
     fn check_key(&self, headers: Headers<'_>) -> Result<(), Refusal> {
-        if headers.knows_secret {
-            return Ok(());
-        }
         let rules = self.inner.store.rules();
-        let given = headers.bearer.unwrap_or_default();
-        let Some(secret) = rules.members_key().filter(|_| rules.is_enabled()) else {
-            // A secret that this node was not given stays none of its business.
-            if rules.members_key().is_none() && given.starts_with(MEMBERS_KEY) {
-                self.inner.transport.hear(given);
-            }
+        let Some(key) = rules.members_key().filter(|_| rules.is_enabled() && !headers.knows_secret) else {
             return Ok(());
         };
-        if bool::from(secret.as_bytes().ct_eq(given.as_bytes())) {
-            Ok(())
-        } else {
-            Err(Refusal::Unauthorized)
-        }
+        let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
+        let given = headers.bearer.unwrap_or_default();
+        members_key::admits(key, given, from, self.inner.data.node_id())
+            .then_some(())
+            .ok_or(Refusal::Unauthorized)
     }
 
     /// `/append` with one message.

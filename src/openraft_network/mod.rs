@@ -18,6 +18,7 @@ pub mod contacts;
 pub mod factory;
 pub mod forward;
 pub mod inbound;
+pub mod members_key;
 pub mod plausible;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;

@@ -13,16 +13,17 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
 pub use super::carrier::AnswerBody;
 use super::carrier::{Carrier, Lost};
 use super::contacts::Contacts;
+use super::members_key;
 use super::traffic::{Exchange, PeerFigures, Traffic};
 use super::wire::{Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES};
 use crate::NodeId;
+use crate::command::PASS_LEVEL;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 
@@ -137,8 +138,8 @@ struct Inner {
     store: OnceLock<StateMachineStore>,
     /// The address at which peers reach this node.
     addr: OnceLock<HeaderValue>,
-    /// The key that a member showed before this node knew of it.
-    heard: Mutex<Option<HeaderValue>>,
+    /// The members' key, if this node had it in its log and not in its state when it started.
+    logged_key: OnceLock<String>,
 }
 
 impl Transport {
@@ -155,7 +156,7 @@ impl Transport {
                 withholds_snapshots: AtomicBool::new(false),
                 store: OnceLock::new(),
                 addr: OnceLock::new(),
-                heard: Mutex::default(),
+                logged_key: OnceLock::new(),
             }),
         }
     }
@@ -175,21 +176,22 @@ impl Transport {
         }
     }
 
-    /// Takes note of a key that a member showed, which this node may not have applied yet: the
-    /// others may ask for it already.
-    pub(super) fn hear(&self, key: &str) {
-        let key = bearer(key);
-        let mut heard = self.inner.heard.lock();
-        if key.is_some() && *heard != key {
-            *heard = key;
-        }
+    /// Goes by this key of the members, which stands in the node's own log, until the state has one.
+    pub fn go_by(&self, logged_key: String) {
+        // Once, when the node starts.
+        let _ = self.inner.logged_key.set(logged_key);
     }
 
-    /// The proof that this node is a member, as far as it has one.
-    fn authorization(&self) -> Option<HeaderValue> {
-        let Inner { store, heard, .. } = &*self.inner;
-        let shared = || bearer(store.get()?.rules().members_key()?);
-        shared().or_else(|| heard.lock().clone())
+    /// The proof to `target` that this node is a member, if the members have a key.
+    fn authorization(&self, target: NodeId) -> Option<HeaderValue> {
+        let store = self.inner.store.get()?;
+        let rules = store.rules();
+        let key = match rules.members_key() {
+            Some(key) if store.store().feature_level() < PASS_LEVEL => return bearer(key),
+            Some(key) => key,
+            None => self.inner.logged_key.get()?,
+        };
+        bearer(&members_key::pass(key, self.node_id(), target))
     }
 
     /// The node that speaks.
@@ -276,7 +278,7 @@ impl Transport {
         }
         // The node that is greeted is not known yet, and is shown no key.
         if path != GREETING
-            && let Some(authorization) = self.authorization()
+            && let Some(authorization) = self.authorization(target)
         {
             request = request.header(AUTHORIZATION, authorization);
         }
@@ -381,9 +383,9 @@ impl Transport {
     }
 }
 
-/// The header that shows `secret`, if it can stand there.
-fn bearer(secret: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(&format!("Bearer {secret}")).ok()?;
+/// The header that shows `text`, if it can stand there.
+fn bearer(text: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::from_str(&format!("Bearer {text}")).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kvorum::NodeId;
+use serde_json::json;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -37,6 +38,41 @@ async fn a_listener_at_the_address_of_a_member_hears_neither_the_secret_nor_a_ca
     let away = cluster.other_than(cluster.leader().await);
     for words in overhear(&mut cluster, away).await {
         assert!(!words.contains(OLD) && !words.contains("POST"), "{words}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_secret_such_a_listener_hears_nothing_that_counts_at_another_member() {
+    let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).form(3).await;
+    let leader = cluster.leader().await;
+    for (path, body) in [
+        ("user/add", json!({ "name": "root", "password": "root" })),
+        ("user/grant", json!({ "user": "root", "role": "root" })),
+        ("enable", json!({})),
+    ] {
+        cluster.http.post(cluster.addr(leader), &format!("/v3/auth/{path}"), &body).await.ok();
+    }
+    let (away, from) = (cluster.other_than(leader), leader.to_string());
+    let heard = overhear(&mut cluster, away).await;
+    let lines = heard.iter().flat_map(|words| words.lines());
+    let shown: Vec<_> = lines.filter_map(|line| line.strip_prefix("authorization: ")).collect();
+    assert!(!shown.is_empty(), "{heard:?}");
+    for shown in shown {
+        let headers = [("authorization", shown), ("x-kvorum-from", &from)];
+        let answer = cluster.http.call("POST", cluster.addr(leader), "/peer-status", &headers, "{}").await;
+        answer.error(401, "unauthorized");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_shows_no_key_that_it_has_only_heard() {
+    let mut cluster = Builder::new().form(3).await;
+    let leader = cluster.leader().await;
+    let headers = [("authorization", "Bearer members-of-a-caller")];
+    cluster.http.call("POST", cluster.addr(leader), "/peer-status", &headers, "{}").await.ok();
+    let away = cluster.other_than(leader);
+    for words in overhear(&mut cluster, away).await {
+        assert!(words.contains("POST") && !words.contains("authorization"), "{words}");
     }
 }
 

@@ -1,0 +1,79 @@
+//! The key by which members know each other where there is no cluster secret, once callers are asked who they
+//! are.
+//!
+//! Such links may be plain text, and a stranger may listen at the address of a member that is away. So a call
+//! shows a pass in place of the key: a MAC of its sender and its receiver, which is good at no other node.
+//! That is less than a secret gives. The pass can be shown again at the node that it was meant for, and a
+//! node that has no key yet believes everybody.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::StreamExt as _;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use openraft::storage::RaftLogStorage as _;
+use openraft::{EntryPayload, RaftLogReader as _};
+use sha2::Sha256;
+use subtle::ConstantTimeEq as _;
+
+use crate::NodeId;
+use crate::access::AccessChange;
+use crate::command::Write;
+use crate::store::RocksLogStore;
+
+/// The text that node `from` shows to node `to`.
+pub(super) fn pass(key: &str, from: NodeId, to: NodeId) -> String {
+    let mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("a key may have any length");
+    STANDARD
+        .encode(mac.chain_update(from.to_le_bytes()).chain_update(to.to_le_bytes()).finalize().into_bytes())
+}
+
+/// Whether `given` makes node `from` a member at node `to`. Members show the key itself until all of them
+/// understand passes.
+pub(super) fn admits(key: &str, given: &str, from: NodeId, to: NodeId) -> bool {
+    [key, &pass(key, from, to)].iter().any(|right| right.as_bytes().ct_eq(given.as_bytes()).into())
+}
+
+/// The key in the entries of `log` from index `from` on, if they have one and can be read.
+///
+/// A node that starts has applied only what it knew to be committed. Others may demand the key already, and
+/// need this node as their leader, if its log is the longest.
+pub async fn logged(mut log: RocksLogStore, from: u64) -> Option<String> {
+    let end = log.end()?.index + 1;
+    let mut reader = log.get_log_reader().await;
+    let mut entries = std::pin::pin!(reader.entries_stream(from.min(end)..end).await);
+    while let Some(Ok(entry)) = entries.next().await {
+        // Changes of users never share an entry.
+        if let EntryPayload::Normal(proposal) = entry.payload
+            && let Ok(command) = proposal.decode()
+            && let Write::Access(AccessChange::ShareKey { key }) = command.write
+        {
+            return Some(key);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{NOWHERE, Node};
+
+    #[test]
+    fn a_pass_is_good_from_one_node_to_one_other() {
+        let pass = pass("key", 1, 2);
+        assert!(admits("key", &pass, 1, 2) && admits("key", "key", 1, 2));
+        for (key, from, to) in [("key", 1, 3), ("key", 3, 2), ("key", 2, 1), ("another", 1, 2)] {
+            assert!(!admits(key, &pass, from, to), "{key}, from {from} to {to}");
+        }
+    }
+
+    #[test]
+    fn the_key_is_found_in_the_log() {
+        let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 4);
+        let logged = |from| node.run(logged(node.replica.log.clone(), from));
+        assert_eq!(logged(1), None);
+        node.run(node.anyone().add_user("bob".to_owned(), None)).unwrap();
+        let key = node.replica.store.rules().members_key().unwrap().to_owned();
+        assert_eq!((logged(1), logged(u64::MAX)), (Some(key), None));
+    }
+}
