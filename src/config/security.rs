@@ -46,6 +46,12 @@ impl SecurityConfig {
         })
     }
 
+    /// Whether other nodes must prove that they are members, by the secret or by certificates.
+    pub fn proves_members(&self) -> bool {
+        let peers = &self.tls.peers;
+        self.demands_secret() || (peers.trusted_ca_file.is_some() && !peers.allows_plaintext)
+    }
+
     /// The cluster's secret itself, or the first of two; the caller keeps it out of whatever is shown.
     pub fn secret(&self) -> Option<&str> {
         self.secrets().next()

@@ -77,6 +77,10 @@ pub struct Status {
     /// The raised alarms that it knows of.
     #[serde(default)]
     pub alarms: Vec<RaisedAlarm>,
+    /// True if other nodes must prove to it that they are members, by the cluster's secret or by
+    /// certificates.
+    #[serde(default)]
+    pub members_are_proven: bool,
     /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_days: Option<i64>,

@@ -119,6 +119,7 @@ impl Service {
             resident_bytes: resident_bytes(),
             uptime_seconds: self.stats.started.elapsed().as_secs(),
             alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
+            members_are_proven: self.node.config.security.proves_members(),
             certificate_days: self.stats.certificate_days.get().map(|days| days()),
             damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,

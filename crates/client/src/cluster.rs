@@ -108,6 +108,10 @@ pub struct NodeStatus {
     /// The raised alarms that it knows of.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
+    /// True if other nodes must prove to it that they are members, by the cluster's secret or by
+    /// certificates.
+    #[serde(default)]
+    pub members_are_proven: bool,
     /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
     pub certificate_days: Option<i64>,
     /// How its data is damaged, or differs from that of other members; absent if neither is known.

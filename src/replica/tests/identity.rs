@@ -10,6 +10,8 @@ use crate::edge::client::Client;
 use crate::service::{Caller, Credentials, NotWatched};
 use crate::watch::WatchRequest;
 
+const SECRET: &str = "5f1d8c0b7a3e49d2b6c4e8f09a7d3b15";
+
 /// A node that asks who calls: `root` and `bob`, who may read and write `b`, and `prom`, who may
 /// look at the whole. Each has its name as its password.
 fn guarded(change: impl FnOnce(&mut Config)) -> Node {
@@ -262,4 +264,19 @@ fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
     assert_eq!(told(&root), [&["a/ 0 read, 1 written"], &of_b[..]].concat());
     assert_eq!(told(&bob), of_b);
     assert_eq!(refused(node.run(node.anyone().load_by_prefix())), AccessRefusal::Anonymous);
+}
+
+#[test]
+fn members_are_proven_by_a_secret_or_an_authority_unless_plain_text_is_allowed() {
+    let node = alone();
+    assert!(!node.run(node.anyone().status()).unwrap().members_are_proven);
+    for (secret, authority, plain, is_proven) in
+        [(true, false, false, true), (false, true, false, true), (true, true, true, false)]
+    {
+        let mut security = node.replica.service.node.config.security.clone();
+        security.cluster_secret = secret.then(|| SECRET.to_owned().into());
+        security.tls.peers.trusted_ca_file = authority.then(|| "ca.crt".into());
+        security.tls.peers.allows_plaintext = plain;
+        assert_eq!(security.proves_members(), is_proven, "{secret} {authority} {plain}");
+    }
 }
