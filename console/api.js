@@ -8,6 +8,8 @@ const TAB = 'sessionStorage';
 // A call may take WAIT, and a stream, which speaks every 15 seconds, be silent for SILENCE. When the first node is down,
 // it is looked for every RETURN.
 const [WAIT, SILENCE, RETURN] = [12_000, 40_000, 10_000];
+// A login may take LOGIN, for it stands in line when everybody logs in at once.
+const LOGIN = 90_000;
 
 // session is what all screens share.
 export const session = {
@@ -51,7 +53,7 @@ export function become(user = '', token = '') {
 export async function logIn(name, password) {
   if (!name) return become('', password);
   const { ok, data, error } = await call('POST', '/v3/auth/authenticate',
-    { body: { name, password }, reads: true, quiet: true });
+    { body: { name, password }, reads: true, quiet: true, wait: LOGIN });
   if (ok) return become(name, data.token);
   return error.code === '3' ? refusal('wrong_password').error : error;
 }

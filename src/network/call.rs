@@ -154,7 +154,8 @@ impl Call {
             .service
             .caller(credentials)
             .during(visit.clone())
-            .within(patience.unwrap_or(Duration::MAX));
+            .within(patience.unwrap_or(Duration::MAX))
+            .staying(patience);
         Ok(Self { request, shared, caller, visit, payload })
     }
 

@@ -222,6 +222,11 @@ impl Caller {
         self.asker.get()
     }
 
+    /// Its address, as one of all who take turns.
+    pub(super) fn address(&self) -> Holder {
+        self.from.map(Holder::at).unwrap_or_default()
+    }
+
     /// Takes a place among the calls of this kind, which `author` asks for, until what this gives is dropped.
     ///
     /// # Errors
@@ -462,7 +467,7 @@ impl Caller {
             };
         }
         if let Some((name, password)) = &shown.login {
-            let verified = shown.verified.get_or_try_init(|| self.verify(name, password, deadline)).await;
+            let verified = shown.verified.get_or_try_init(|| self.verify(name, password)).await;
             if let (Err(_), Some(visit)) = (&verified, &self.visit) {
                 visit.note_login(name);
             }
@@ -471,23 +476,39 @@ impl Caller {
         Ok(())
     }
 
-    async fn verify(&self, name: &str, password: &str, deadline: Deadline) -> Result<u64, Error> {
-        let service = &self.service;
-        if let Some(at) = service.logins.recall_password(name, password) {
+    /// The revision of the rules by which the password is right. It waits for its check for as long as the
+    /// caller does, also beyond the time of a request.
+    async fn verify(&self, name: &str, password: &str) -> Result<u64, Error> {
+        let (service, from) = (&self.service, self.address());
+        if let Some(at) = service.logins.recall_password(name, password, from) {
             return Ok(at);
         }
+        let check = || async {
+            let checking = service.logins.verify_password(name, password, from);
+            let checked = tokio::time::timeout(self.stays.unwrap_or(Duration::MAX), checking).await;
+            checked.unwrap_or_else(|_| Err(service.logins.too_many())).map(|(at, _)| at)
+        };
         let rules = service.node.store.rules_now();
-        match service.logins.verify_password(name, password, deadline).await {
+        match check().await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
-                service.consensus.wait_for(Consistency::Linearizable, deadline).await?;
+                service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
                     return Err(refusal.into());
                 }
-                service.logins.verify_password(name, password, deadline).await
+                check().await
             }
             verified => verified,
         }
+    }
+
+    /// Has a password checked that was not yet. Answers the deadline of the request, whose time begins anew then.
+    pub(super) async fn after_password(&self, deadline: Deadline) -> Result<Deadline, Error> {
+        if self.shown.as_ref().is_none_or(|shown| shown.login.is_none() || shown.verified.initialized()) {
+            return Ok(deadline);
+        }
+        Box::pin(self.prove(deadline)).await?;
+        Ok(self.deadline())
     }
 
     /// Whether the request is allowed, for one that neither reads nor writes keys.
@@ -565,7 +586,7 @@ impl Caller {
         request: Request<'_>,
         consistency: Consistency,
     ) -> Result<Reading<'_>, Error> {
-        let deadline = self.deadline();
+        let deadline = self.after_password(self.deadline()).await?;
         // Before they judge, so that no change of them is missed.
         let rules = Some(self.service.node.store.rules()).filter(|rules| rules.is_enabled());
         let rules = rules.map(|rules| Arc::clone(&rules));
@@ -608,6 +629,7 @@ impl Caller {
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<(), Error> {
+        let deadline = self.after_password(deadline).await?;
         if consistency != Consistency::Local {
             self.ask_early(deadline, request).await?;
         }
@@ -652,7 +674,7 @@ impl Caller {
     }
 
     async fn begin(&self, request: Request<'_>) -> Result<Author, Error> {
-        let deadline = self.deadline();
+        let deadline = self.after_password(self.deadline()).await?;
         match self.ask_until(deadline, request).await {
             // This node may not know yet that it is allowed.
             Err(Error::Access(AccessRefusal::Denied)) => {

@@ -11,6 +11,7 @@ use crate::access::{AccessChange, AccessRefusal, Author, MEMBERS_KEY};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
+use crate::edge::inflight::Holder;
 use crate::error::Error;
 
 /// Letters of a token.
@@ -19,23 +20,23 @@ const TOKEN_LETTERS: usize = 22;
 const LOGINS: usize = 3;
 
 impl Service {
-    /// Checks name and password, and answers a token that is valid on all members.
+    /// Checks name and password, and answers a token that is valid on all members. `from` is the caller's
+    /// address. The wait for the check of the password has no time limit: a caller ends it by going away.
     ///
     /// # Errors
     /// [`Error::Access`] when they do not belong together or nobody has to log in, and when the
     /// cluster can't take note of it.
-    pub async fn log_in(&self, name: &str, password: &str) -> Result<String, Error> {
+    pub async fn log_in(&self, name: &str, password: &str, from: Holder) -> Result<String, Error> {
         let mut tries = 0;
         loop {
             tries += 1;
             // A user who was made through another node is known here too.
-            let deadline = self.node.deadline();
-            self.consensus.wait_for(Consistency::Linearizable, deadline).await?;
+            self.consensus.wait_for(Consistency::Linearizable, self.node.deadline()).await?;
             if !self.node.store.rules().is_enabled() {
                 return Err(AccessRefusal::NotEnabled.into());
             }
             // Always anew: the work of a login also bounds how many tokens somebody can make.
-            let at = self.logins.verify_password(name, password, deadline).await?;
+            let (at, token) = self.logins.verify_password(name, password, from).await?;
             if let Some(signed) = &self.logins.signed_tokens {
                 let rules = self.node.store.rules_now();
                 if !rules.recognizes(name, at) {
@@ -46,18 +47,30 @@ impl Service {
                 }
                 return signed.sign(name, rules.revision()).map_err(|error| not_signed(&error));
             }
-            let letters = random_letters().map_err(|error| self.node.internal(error))?;
-            let login = Write::Login { name: name.to_owned(), token: fingerprint(&letters), at };
-            match self.write(Command::of(login), self.node.deadline()).await {
-                Ok(_) => {
-                    // The login is applied here, so that its place in the log is no later.
-                    let index = self.node.store.applied_index().load(Ordering::Acquire);
-                    return Ok(format!("{letters}.{index}"));
-                }
+            // Before the wait for an equal login, so that their times don't add up where they fail.
+            let deadline = self.node.deadline();
+            let drawn = random_letters().map_err(|error| self.node.internal(error))?;
+            let letters = token.letters.get_or_init(|| drawn);
+            match token.whole.get_or_try_init(|| self.announce(name, letters, at, deadline)).await {
                 Err(Error::Access(AccessRefusal::WrongPassword)) if tries < LOGINS => {}
-                Err(error) => return Err(error),
+                announced => return announced.cloned(),
             }
         }
+    }
+
+    /// Tells all members of a login by the rules of the revision `at`; answers its whole token.
+    async fn announce(
+        &self,
+        name: &str,
+        letters: &str,
+        at: u64,
+        deadline: Deadline,
+    ) -> Result<String, Error> {
+        let login = Write::Login { name: name.to_owned(), token: fingerprint(letters), at };
+        self.write(Command::of(login), deadline).await?;
+        // The login is applied here, so that its place in the log is no later.
+        let index = self.node.store.applied_index().load(Ordering::Acquire);
+        Ok(format!("{letters}.{index}"))
     }
 
     /// Gives the members a key by which they know each other, unless they have one: once callers

@@ -2,11 +2,13 @@
 
 use std::sync::{Arc, OnceLock};
 
+use tokio::sync::OnceCell;
+
 use super::SignedTokens;
-use super::passwords::Passwords;
+use super::passwords::{Passwords, Ticket};
 use crate::access::AccessRefusal;
-use crate::deadline::Deadline;
 use crate::edge::bound::Bound;
+use crate::edge::inflight::Holder;
 use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
@@ -19,12 +21,22 @@ const BEARABLE_COST: u32 = 16;
 /// The means by which callers prove who they are.
 pub(super) struct Logins {
     node: Arc<LocalNode>,
-    passwords: Passwords,
+    passwords: Arc<Passwords>,
     refusals: Refusals,
     /// Signs and knows tokens that say themselves whose they are, if logins are to give these.
     pub(super) signed_tokens: Option<SignedTokens>,
     /// The token of the operator of this node's machine.
     pub(super) operator_token: OnceLock<String>,
+}
+
+/// The one token that all get whose equal logins were checked together. So each token costs the work of a
+/// check, which bounds how many somebody can make.
+#[derive(Default)]
+pub(super) struct SharedToken {
+    /// Its secret part, which stays when a caller goes away while the members are told of it.
+    pub(super) letters: OnceLock<String>,
+    /// All of it, once the members know it.
+    pub(super) whole: OnceCell<String>,
 }
 
 impl Logins {
@@ -34,7 +46,7 @@ impl Logins {
         refusals: Refusals,
     ) -> Self {
         node.store.tokens().set_ttl(node.config.security.auth_token_ttl);
-        let passwords = Passwords::new(node.config.security.bcrypt_cost);
+        let passwords = Arc::new(Passwords::new(node.config.security.bcrypt_cost, node.runtime.clone()));
         Self { node: Arc::clone(node), passwords, refusals, signed_tokens, operator_token: OnceLock::new() }
     }
 
@@ -42,70 +54,86 @@ impl Logins {
     ///
     /// # Errors
     /// [`Error::Invalid`] when it is too long, [`Error::Overloaded`] when too many wait.
-    pub(super) async fn hash_password(&self, password: String) -> Result<String, Error> {
+    pub(super) async fn hash_password(&self, password: String, from: Holder) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::Invalid(format!("a password has at most {MAX_PASSWORD_BYTES} bytes")));
         }
         if password.is_empty() {
             return Ok(String::new());
         }
-        let passwords = &self.passwords;
-        let cost = passwords.cost;
-        let hashed = passwords.run(move || bcrypt::hash_with_result(password, cost)).await;
-        let parts = hashed.ok_or_else(|| self.refusals.by(Bound::Logins))?;
-        let parts = parts
-            .map_err(|error| Error::Internal { node: self.node.id(), reason: format!("bcrypt: {error}") })?;
+        let cost = self.passwords.cost;
+        let ticket = Ticket { from, name: Holder::default(), tag: None };
+        let hashed = self.passwords.run(ticket, move || bcrypt::hash_with_result(password, cost)).await;
+        let hashed = hashed.ok_or_else(|| self.too_many())?;
+        let parts = (*hashed).as_ref().map_err(|error| self.node.internal(format!("bcrypt: {error}")))?;
         // As etcd writes it, which a snapshot may be restored by.
         Ok(parts.format_for_version(bcrypt::Version::TwoA))
     }
 
-    /// The revision of the rules by which name and password belong together, as was found out lately.
-    pub(super) fn recall_password(&self, name: &str, password: &str) -> Option<u64> {
-        let passwords = &self.passwords;
-        let at = passwords.recall(&passwords.tag(name, password)?)?;
-        Some(at).filter(|at| self.node.store.rules().recognizes(name, *at))
+    /// The refusal of a password that has found no place in the line, or not the time for its turn.
+    pub(super) fn too_many(&self) -> Error {
+        self.refusals.by(Bound::Logins)
     }
 
-    /// Finds out whether name and password belong together; answers the revision of the rules by
-    /// which they do.
+    fn ticket(&self, name: &str, password: &str, hash: &str, from: Holder) -> Ticket {
+        Ticket { from, name: Holder::user(name), tag: self.passwords.tag(name, password, hash) }
+    }
+
+    /// The revision of the rules by which name and password belong together, as was found out lately for the
+    /// address `from`.
+    pub(super) fn recall_password(&self, name: &str, password: &str, from: Holder) -> Option<u64> {
+        let rules = self.node.store.rules();
+        let hash = rules.user(name).map_or("", |user| &user.hash);
+        let at = self.passwords.recall(self.ticket(name, password, hash, from))?;
+        Some(at).filter(|at| rules.recognizes(name, *at))
+    }
+
+    /// Finds out whether name and password belong together, however long the turn of the address `from` takes
+    /// to come. Answers the revision of the rules by which they do, and the place for a token.
     ///
     /// # Errors
     /// [`AccessRefusal::WrongPassword`] or [`AccessRefusal::NoPassword`] if not,
-    /// [`Error::Overloaded`] when too many wait for that until the deadline.
+    /// [`Error::Overloaded`] when too many wait.
     pub(super) async fn verify_password(
         &self,
         name: &str,
         password: &str,
-        deadline: Deadline,
-    ) -> Result<u64, Error> {
-        let passwords = &self.passwords;
-        let tag = passwords.tag(name, password);
-        let rules = self.node.store.rules_now();
-        let user = rules.user(name).ok();
-        if user.is_some_and(|user| user.no_password) {
-            return Err(AccessRefusal::NoPassword.into());
-        }
-        let hash = user.map(|user| user.hash.clone()).unwrap_or_default();
-        let (password, cost) = (password.to_owned(), passwords.cost);
-        let work = move || {
-            if hash.is_empty() {
-                // A name that nobody has takes as long as one that somebody has.
-                drop(bcrypt::hash(password, cost));
-                return false;
+        from: Holder,
+    ) -> Result<(u64, Arc<SharedToken>), Error> {
+        let (at, hash) = {
+            let rules = self.node.store.rules();
+            let user = rules.user(name).ok();
+            if user.is_some_and(|user| user.no_password) {
+                return Err(AccessRefusal::NoPassword.into());
             }
-            // One that somebody else made may take hours.
-            let is_bearable =
-                hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(BEARABLE_COST));
-            is_bearable && bcrypt::verify(password, &hash).unwrap_or(false)
+            (rules.revision(), user.map(|user| user.hash.clone()).unwrap_or_default())
         };
-        let verified = tokio::time::timeout_at(deadline.at, passwords.run(work)).await.ok().flatten();
-        let is_right = verified.ok_or_else(|| self.refusals.by(Bound::Logins))?;
-        if !is_right {
-            return Err(AccessRefusal::WrongPassword.into());
-        }
-        if let Some(tag) = tag {
-            passwords.remember(tag, rules.revision());
-        }
-        Ok(rules.revision())
+        let ticket = self.ticket(name, password, &hash, from);
+        let password: Vec<u8> = password.bytes().take(MAX_PASSWORD_BYTES).collect();
+        let passwords = Arc::clone(&self.passwords);
+        let work = move || {
+            is_right(&password, &hash, passwords.cost).then(|| {
+                // Here too, for a caller who has given up meanwhile and comes again.
+                passwords.remember(ticket, at);
+                Arc::<SharedToken>::default()
+            })
+        };
+        let found = self.passwords.run(ticket, work).await.ok_or_else(|| self.too_many())?;
+        let token = Option::clone(&found).ok_or(AccessRefusal::WrongPassword)?;
+        self.passwords.remember(ticket, at);
+        Ok((at, token))
     }
+}
+
+/// Whether `hash` is that of the password. `cost` is that of the hashes which this node makes.
+fn is_right(password: &[u8], hash: &str, cost: u32) -> bool {
+    if hash.is_empty() {
+        // A name that nobody has takes as long as one that somebody has.
+        drop(bcrypt::hash(password, cost));
+        return false;
+    }
+    // One that somebody else made may take hours.
+    let is_bearable =
+        hash.parse::<bcrypt::HashParts>().is_ok_and(|it| it.get_cost() <= cost.max(BEARABLE_COST));
+    is_bearable && bcrypt::verify(password, hash).unwrap_or(false)
 }

@@ -1,47 +1,97 @@
-//! Hashes of passwords: slow on purpose, and so on threads of their own.
+//! Hashes of passwords: slow on purpose, and so made by few threads, for which callers stand in line.
 //!
-//! There are few of these threads, and they yield to all others, so that however many log in, Raft
-//! and requests go on. A name and a password that belonged together are remembered for a while, by
-//! a keyed hash in memory alone: a client that shows them with each request pays once.
+//! There is one thread for every four cores, so that however many log in, Raft and requests go on. The
+//! threads are not made nicer than others, because a busy machine would then let nobody in.
+//!
+//! Addresses take turns in the line, and within an address the names do. So a flood of guesses delays another
+//! address or another name by one check for each turn, and only equals in both stand behind it. Callers who
+//! wait with the same name and password get the answer of one check.
+//!
+//! A name and a password that belonged together are remembered for a while, by a keyed hash in memory alone:
+//! a client that shows them with each request pays once. That holds for its address alone, or anybody could
+//! try guesses against this memory, which takes no time.
 
+use std::any::Any;
 use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use parking_lot::Mutex;
 use sha2::Sha256;
+use tokio::sync::oneshot;
 
-use self::threads::Threads;
+use crate::edge::inflight::Holder;
+use crate::tasks::Handle;
 
 /// How long a name and a password that belonged together are remembered after they were shown.
 const REMEMBERED: Duration = Duration::from_secs(60);
 /// Most that are.
 const MAX_REMEMBERED: usize = 10_000;
+/// Most callers that wait. At the usual cost, one thread is through with them in about a minute.
+const MAX_WAITING: usize = 1_024;
 
-/// The threads, and what they have found out lately.
+/// The keyed hash of a name, a password and the stored hash that it is compared with.
+pub(super) type Tag = [u8; 32];
+
+/// The result of some work, of the type that its caller knows.
+type Found = Arc<dyn Any + Send + Sync>;
+
+/// The line, and what was found out lately.
 pub(super) struct Passwords {
     /// bcrypt's: each step doubles the time.
     pub(super) cost: u32,
-    threads: Threads,
-    /// By the keyed hash of name and password: the revision of the rules, and when.
-    known: Mutex<HashMap<[u8; 32], (u64, Instant)>>,
+    /// Lends the threads.
+    runtime: Handle,
+    max_threads: usize,
+    line: Arc<Mutex<Line>>,
+    /// By address and tag: the revision of the rules, and when.
+    known: Mutex<HashMap<(Holder, Tag), (u64, Instant)>>,
     key: OnceLock<[u8; 32]>,
 }
 
+/// The facts by which a caller gets its turn.
+#[derive(Clone, Copy)]
+pub(super) struct Ticket {
+    /// Its address.
+    pub(super) from: Holder,
+    /// The name that it gives, whether a user has it or not.
+    pub(super) name: Holder,
+    /// Work with the same tag has the same result; `None` is like no other.
+    pub(super) tag: Option<Tag>,
+}
+
 impl Passwords {
-    /// None of the threads runs before there is a password. `cost` is bcrypt's: each step doubles
-    /// the time.
-    pub(super) fn new(cost: u32) -> Self {
-        Self { cost, threads: Threads::default(), known: Mutex::default(), key: OnceLock::new() }
+    /// `cost` is bcrypt's: each step doubles the time.
+    pub(super) fn new(cost: u32, runtime: Handle) -> Self {
+        let max_threads = (thread::available_parallelism().map_or(1, usize::from) / 4).max(1);
+        let (line, known, key) = Default::default();
+        Self { cost, runtime, max_threads, line, known, key }
     }
 
-    /// Does `work` on one of the threads; `None` if too much waits for them.
-    pub(super) async fn run<T: Send + 'static>(
+    /// Does `work` in its turn, unless equal work is done before; `None` if the line has no room for it.
+    ///
+    /// # Cancel safety
+    /// When dropped, work that has not begun is never done.
+    pub(super) async fn run<T: Send + Sync + 'static>(
         &self,
+        ticket: Ticket,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        self.threads.run(work).await
+    ) -> Option<Arc<T>> {
+        let (answer, done) = oneshot::channel();
+        let is_short_of_threads = {
+            let mut line = self.line.lock();
+            line.add(Waiter { ticket, work: Box::new(move || Arc::new(work())), answer });
+            let is_short = line.threads < self.max_threads;
+            line.threads += usize::from(is_short);
+            is_short
+        };
+        if is_short_of_threads {
+            let line = Arc::clone(&self.line);
+            self.runtime.spawn_blocking(move || serve(&line));
+        }
+        done.await.ok()?.downcast().ok()
     }
 
     fn key(&self) -> Option<&[u8; 32]> {
@@ -53,113 +103,199 @@ impl Passwords {
         self.key.get()
     }
 
-    /// The keyed hash of a name and a password; `None` without random numbers.
-    pub(super) fn tag(&self, name: &str, password: &str) -> Option<[u8; 32]> {
+    /// The tag of a name, a password and a stored hash; `None` without random numbers.
+    pub(super) fn tag(&self, name: &str, password: &str, hash: &str) -> Option<Tag> {
         let key = self.key()?;
         let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length suits");
-        mac.update(&(name.len() as u64).to_le_bytes());
-        mac.update(name.as_bytes());
-        mac.update(password.as_bytes());
+        for part in [name, password, hash] {
+            mac.update(&(part.len() as u64).to_le_bytes());
+            mac.update(part.as_bytes());
+        }
         Some(mac.finalize().into_bytes().into())
     }
 
-    /// Remembers that they belong together by the rules of the revision `at`.
-    pub(super) fn remember(&self, tag: [u8; 32], at: u64) {
+    /// Remembers that the password of this ticket is right by the rules of the revision `at`.
+    pub(super) fn remember(&self, ticket: Ticket, at: u64) {
+        let Some(tag) = ticket.tag else { return };
         let now = Instant::now();
         let mut known = self.known.lock();
         if known.len() >= MAX_REMEMBERED {
             known.retain(|_, (_, since)| now.duration_since(*since) < REMEMBERED);
         }
         if known.len() < MAX_REMEMBERED {
-            known.insert(tag, (at, now));
+            known.insert((ticket.from, tag), (at, now));
         }
     }
 
-    /// The revision at which they did; they are then remembered for longer.
-    pub(super) fn recall(&self, tag: &[u8; 32]) -> Option<u64> {
+    /// The revision at which it was; it is then remembered for longer.
+    pub(super) fn recall(&self, ticket: Ticket) -> Option<u64> {
         let mut known = self.known.lock();
-        let (at, since) = known.get_mut(tag).filter(|(_, since)| since.elapsed() < REMEMBERED)?;
+        let found = known.get_mut(&(ticket.from, ticket.tag?));
+        let (at, since) = found.filter(|(_, since)| since.elapsed() < REMEMBERED)?;
         *since = Instant::now();
         Some(*at)
     }
 }
 
-#[cfg(not(feature = "simulation"))]
-mod threads {
-    use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-    use std::sync::{Arc, OnceLock};
-    use std::thread;
+struct Waiter {
+    ticket: Ticket,
+    work: Box<dyn FnOnce() -> Found + Send>,
+    answer: oneshot::Sender<Found>,
+}
 
-    use parking_lot::Mutex;
-    use tokio::sync::oneshot;
+#[derive(Default)]
+struct Line {
+    /// The next one first.
+    waiters: Vec<Waiter>,
+    /// The tags of the work that is being done.
+    begun: Vec<Tag>,
+    threads: usize,
+}
 
-    /// Passwords that may wait to be looked at.
-    const MAX_WAITING: usize = 256;
-
-    type Job = Box<dyn FnOnce() + Send>;
-
-    /// The way to the threads, which are started for the first password.
-    #[derive(Default)]
-    pub(super) struct Threads(OnceLock<SyncSender<Job>>);
-
-    impl Threads {
-        /// Does `work` on one of them; `None` if too much waits for them.
-        pub(super) async fn run<T: Send + 'static>(
-            &self,
-            work: impl FnOnce() -> T + Send + 'static,
-        ) -> Option<T> {
-            let (answer, done) = oneshot::channel();
-            let job: Job = Box::new(move || {
-                // Nobody's password is worked on who has given up.
-                if !answer.is_closed() {
-                    drop(answer.send(work()));
-                }
-            });
-            match self.0.get_or_init(start).try_send(job) {
-                Ok(()) => done.await.ok(),
-                Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => None,
-            }
+impl Line {
+    /// Puts a caller at the end. Where there is no room, the newest one goes of the address that has most,
+    /// and within it of the name that has most.
+    fn add(&mut self, waiter: Waiter) {
+        self.waiters.push(waiter);
+        if self.waiters.len() > MAX_WAITING {
+            self.forget_the_gone();
+        }
+        if self.waiters.len() <= MAX_WAITING {
+            return;
+        }
+        let groups = |ticket: Ticket| [(ticket.from, None), (ticket.from, Some(ticket.name))];
+        let mut sizes = HashMap::<_, usize>::new();
+        for group in self.waiters.iter().flat_map(|waiter| groups(waiter.ticket)) {
+            *sizes.entry(group).or_default() += 1;
+        }
+        let crowds = self.waiters.iter().map(|waiter| groups(waiter.ticket).map(|group| sizes.get(&group)));
+        if let Some((newest, _)) = crowds.enumerate().max_by_key(|(_, crowd)| *crowd) {
+            self.waiters.remove(newest);
         }
     }
 
-    fn start() -> SyncSender<Job> {
-        let (sender, receiver) = sync_channel(MAX_WAITING);
-        let receiver = Arc::new(Mutex::new(receiver));
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        for _ in 0..(cores / 4).max(1) {
-            let receiver = Arc::clone(&receiver);
-            let spawned =
-                thread::Builder::new().name("kvorum-password".to_owned()).spawn(move || work(&receiver));
-            if let Err(error) = spawned {
-                tracing::error!(%error, "no thread for passwords");
-            }
-        }
-        sender
+    fn forget_the_gone(&mut self) {
+        self.waiters.retain(|waiter| !waiter.answer.is_closed());
     }
 
-    fn work(jobs: &Mutex<Receiver<Job>>) {
-        // For this thread alone, on Linux. Where it is refused, passwords compete with the rest.
-        let _ = rustix::process::nice(10);
-        loop {
-            let next = jobs.lock().recv();
-            let Ok(job) = next else { return };
-            job();
+    /// Takes the caller whose turn it is. The others of its address go to the end, and those of its name
+    /// last.
+    fn begin(&mut self) -> Option<Waiter> {
+        self.forget_the_gone();
+        let is_new = |waiter: &Waiter| waiter.ticket.tag.is_none_or(|tag| !self.begun.contains(&tag));
+        let next = self.waiters.remove(self.waiters.iter().position(is_new)?);
+        let Ticket { from, name, tag } = next.ticket;
+        self.begun.extend(tag);
+        self.waiters.sort_by_key(|other| (other.ticket.from == from).then_some(other.ticket.name == name));
+        Some(next)
+    }
+
+    /// Answers all who wait for the work of this tag.
+    fn end(&mut self, tag: Tag, found: &Found) {
+        self.begun.retain(|begun| *begun != tag);
+        for equal in self.waiters.extract_if(.., |waiter| waiter.ticket.tag == Some(tag)) {
+            drop(equal.answer.send(Arc::clone(found)));
         }
     }
 }
 
-/// Where there are no threads, passwords are work like other.
-#[cfg(feature = "simulation")]
-mod threads {
-    #[derive(Default)]
-    pub(super) struct Threads;
-
-    impl Threads {
-        pub(super) async fn run<T: Send + 'static>(
-            &self,
-            work: impl FnOnce() -> T + Send + 'static,
-        ) -> Option<T> {
-            crate::tasks::spawn_blocking(work).await.ok()
+/// Works until nothing is left for this thread.
+fn serve(line: &Mutex<Line>) {
+    let mut held = line.lock();
+    while let Some(Waiter { ticket, work, answer }) = held.begin() {
+        drop(held);
+        let found = work();
+        held = line.lock();
+        if let Some(tag) = ticket.tag {
+            held.end(tag, &found);
         }
+        drop(answer.send(found));
+    }
+    held.threads -= 1;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A line whose work is to write down whose it is.
+    #[derive(Default)]
+    struct Fixture {
+        line: Mutex<Line>,
+        done: Arc<Mutex<Vec<String>>>,
+    }
+
+    impl Fixture {
+        /// `login` is an address, a name and a password.
+        fn add(&self, login: &str) -> oneshot::Receiver<Found> {
+            let (from, rest) = login.split_once(' ').unwrap();
+            let (name, _) = rest.split_once(' ').unwrap();
+            let tag = Some(<Sha256 as sha2::Digest>::digest(rest).into());
+            let ticket = Ticket { from: Holder::user(from), name: Holder::user(name), tag };
+            let (done, login) = (Arc::clone(&self.done), login.to_owned());
+            let work = Box::new(move || {
+                done.lock().push(login);
+                Arc::new(()) as Found
+            });
+            let (answer, found) = oneshot::channel();
+            self.line.lock().add(Waiter { ticket, work, answer });
+            found
+        }
+
+        fn serve(&self) -> Vec<String> {
+            self.line.lock().threads += 1;
+            serve(&self.line);
+            std::mem::take(&mut self.done.lock())
+        }
+    }
+
+    #[test]
+    fn addresses_take_turns_and_names_within_them() {
+        let line = Fixture::default();
+        let _waiting =
+            ["a x 1", "a x 2", "a x 3", "a y 1", "a y 2", "b x 4", "b x 5"].map(|login| line.add(login));
+        assert_eq!(line.serve(), ["a x 1", "b x 4", "a y 1", "b x 5", "a x 2", "a y 2", "a x 3"]);
+    }
+
+    #[test]
+    fn equal_logins_are_computed_once_and_those_of_callers_who_have_gone_never() {
+        let line = Fixture::default();
+        drop(["a x 1", "a z 1"].map(|login| line.add(login)));
+        let waiting = ["b x 1", "b x 2", "c x 1"].map(|login| line.add(login));
+        assert_eq!(line.serve(), ["b x 1", "b x 2"]);
+        let [first, other, equal] = waiting.map(|mut found| found.try_recv().unwrap());
+        assert!(Arc::ptr_eq(&first, &equal) && !Arc::ptr_eq(&first, &other));
+
+        let _waiting = ["a x 1", "b x 1"].map(|login| line.add(login));
+        let _begun = line.line.lock().begin().unwrap();
+        assert!(line.serve().is_empty(), "another thread is at it");
+    }
+
+    #[test]
+    fn a_full_line_turns_away_the_newest_of_those_who_have_most() {
+        let line = Fixture::default();
+        let is_refused = |found: &mut oneshot::Receiver<Found>| {
+            matches!(found.try_recv(), Err(oneshot::error::TryRecvError::Closed))
+        };
+        let mut flood: Vec<_> = (0..MAX_WAITING).map(|guess| line.add(&format!("a x {guess}"))).collect();
+        assert!(is_refused(&mut line.add("a x more")));
+        let mut others = ["b x right", "a y right"].map(|login| line.add(login));
+        assert!(!others.iter_mut().any(is_refused));
+        assert_eq!(flood.iter_mut().position(is_refused), Some(MAX_WAITING - 2));
+        drop(flood.remove(0));
+        assert!(!is_refused(&mut line.add("a x more")), "a caller who has gone leaves its place");
+    }
+
+    #[tokio::test]
+    async fn a_right_password_is_remembered_for_its_address_alone() {
+        let passwords = Passwords::new(4, Handle::current());
+        let ticket = |from, password| Ticket {
+            from: Holder::user(from),
+            name: Holder::user("bob"),
+            tag: passwords.tag("bob", password, "hash"),
+        };
+        passwords.remember(ticket("a", "right"), 7);
+        let tried = [ticket("a", "right"), ticket("a", "wrong"), ticket("b", "right")];
+        assert_eq!(tried.map(|ticket| passwords.recall(ticket)), [Some(7), None, None]);
     }
 }

@@ -7,6 +7,7 @@ mod answers;
 mod certificates;
 mod fronts;
 mod leases;
+mod logins;
 mod members;
 mod ranges;
 mod restored;

@@ -27,7 +27,7 @@ pub fn may_hold_more(held: usize, free: usize) -> bool {
 }
 
 /// Somebody who holds a part of what is in flight: a user, or else all who call from an address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Holder(u64);
 
 impl Holder {

@@ -77,8 +77,9 @@ impl Auth for Services {
         if let Some(visit) = &Envelope::of(request.extensions()).visit {
             visit.note_login(&request.get_ref().name);
         }
+        let from = Envelope::of(request.extensions()).client.holder();
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.context.service().log_in(&name, &password).await?;
+        let token = self.context.service().log_in(&name, &password, from).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: Some(self.context.header_now()), token }))
     }
 

@@ -1,12 +1,17 @@
 //! The ways in which callers say who they are: certificates, signed tokens, and built-in roles. And the
 //! worth of what somebody may get hold of.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use tokio::task::JoinHandle;
+
 use super::*;
 use crate::access::{AccessChange, AccessRefusal, Grant, MONITORING, ROOT, Right};
+use crate::edge::bound::Bound;
 use crate::edge::client::Client;
+use crate::edge::inflight::Holder;
 use crate::service::{Caller, Credentials, NotWatched};
 use crate::watch::WatchRequest;
 
@@ -71,6 +76,10 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Error>) -> AccessRefusal {
     }
 }
 
+fn log_in(node: &Node, name: &str, password: &str) -> Result<String, Error> {
+    node.run(node.replica.service.log_in(name, password, Holder::default()))
+}
+
 fn put(node: &Node, caller: &Caller, key: &'static str) -> Result<(), Error> {
     node.run(caller.write(Command::put(key, "v"))).map(drop)
 }
@@ -89,7 +98,7 @@ fn the_first_name_of_a_certificate_that_is_a_users_counts_if_nothing_else_was_sh
     assert_eq!(refused(node.run(nobody.status())), AccessRefusal::Denied);
     assert_eq!(refused(put(&node, &with_names(&node, &[], None), "b")), AccessRefusal::Anonymous);
 
-    let token = node.run(node.replica.service.log_in("prom", "prom")).unwrap();
+    let token = log_in(&node, "prom", "prom").unwrap();
     let other = with_names(&node, &["bob"], Some(&token));
     assert_eq!(refused(put(&node, &other, "b")), AccessRefusal::Denied, "the token wins");
     let bad = with_names(&node, &["bob"], Some("bad"));
@@ -106,7 +115,7 @@ fn a_signed_token_is_good_until_the_rules_change() {
     let dir = tempfile::tempdir().unwrap();
     let options = signing(dir.path());
     let node = guarded(|config| config.security.auth_token.clone_from(&options));
-    let log_in = || node.run(node.replica.service.log_in("bob", "bob")).unwrap();
+    let log_in = || log_in(&node, "bob", "bob").unwrap();
     let token = log_in();
     let bob = with_token(&node, &token);
     put(&node, &bob, "b").unwrap();
@@ -158,7 +167,7 @@ fn an_operators_token_makes_another_administrator() {
 fn a_wrong_password_and_a_name_that_nobody_has_are_answered_alike() {
     let node = guarded(|_| {});
     for name in ["bob", "nobody"] {
-        let answer = node.run(node.replica.service.log_in(name, "wrong"));
+        let answer = log_in(&node, name, "wrong");
         assert_eq!(refused(answer), AccessRefusal::WrongPassword, "{name}");
     }
 }
@@ -180,7 +189,7 @@ fn passwords_are_hashed_at_etcds_cost_and_each_with_a_salt_of_its_own() {
 #[test]
 fn a_snapshot_for_etcd_holds_hashes_and_no_token_and_users_are_no_keys() {
     let node = guarded(|_| {});
-    let token = node.run(node.replica.service.log_in("bob", "bob")).unwrap();
+    let token = log_in(&node, "bob", "bob").unwrap();
     let (letters, _) = token.rsplit_once('.').unwrap();
     let root = with_names(&node, &["root"], None);
     let rules = node.run(root.rules()).unwrap();
@@ -212,31 +221,61 @@ fn the_monitoring_role_sees_hashes_members_and_alarms_and_no_key() {
     assert_eq!(refused(node.run(prom.may_manage())), AccessRefusal::Denied);
 }
 
-#[test]
-fn writes_go_on_while_more_logins_wait_than_may() {
-    // All of them together take the better part of a minute.
-    let node = Node::start_alone(NOWHERE, |config| config.security.bcrypt_cost = 12);
-    let caller = node.anyone();
-    let root = || ROOT.to_owned();
-    node.run(caller.add_user(root(), None)).unwrap();
-    for change in [AccessChange::GrantRole { user: root(), role: root() }, AccessChange::Enable] {
-        node.run(caller.change_access(change)).unwrap();
-    }
-    let log_in = |number: usize| {
-        let service = node.replica.service.clone();
-        // A name that nobody has takes as long as one that somebody has.
-        node.runtime.spawn(async move { service.log_in(&format!("user-{number}"), "password").await })
-    };
-    let logins: Vec<_> = (0..300).map(log_in).collect();
-    let waiting = || logins.iter().filter(|login| !login.is_finished()).count();
-    // The last ones find no place to wait, so that all the others have theirs.
-    eventually(|| waiting() < 270);
-
+/// A guarded node with a user `slow`, whose check takes many times what a write does.
+fn with_a_slow_user() -> Node {
+    let node = guarded(|_| {});
     let root = with_names(&node, &[ROOT], None);
-    for _ in 0..50 {
-        put(&node, &root, "k").unwrap();
+    node.run(root.add_user_with_hash("slow".to_owned(), bcrypt::hash("slow", 10).unwrap())).unwrap();
+    node
+}
+
+fn begin_login(node: &Node, name: &'static str, password: String) -> JoinHandle<Result<String, Error>> {
+    let service = Arc::clone(&node.replica.service);
+    node.runtime.spawn(async move { service.log_in(name, &password, Holder::default()).await })
+}
+
+#[test]
+fn writes_and_logins_of_others_go_on_while_more_guesses_wait_than_may() {
+    let node = with_a_slow_user();
+    // All of them together take the better part of a minute.
+    let guesses: Vec<_> = (0..1_300).map(|guess| begin_login(&node, "slow", guess.to_string())).collect();
+    let waiting = || guesses.iter().filter(|guess| !guess.is_finished()).count();
+    // The last ones find no place to wait, so that all the others have theirs.
+    eventually(|| waiting() <= 1_024);
+
+    let bob = with_token(&node, &log_in(&node, "bob", "bob").unwrap());
+    for _ in 0..20 {
+        put(&node, &bob, "b").unwrap();
     }
-    assert!(waiting() > 0, "the writes have waited for the logins");
+    assert!(waiting() > 0, "the others have waited for the guesses");
+    guesses.iter().for_each(JoinHandle::abort);
+}
+
+#[test]
+fn logins_that_are_checked_together_make_one_token() {
+    let node = with_a_slow_user();
+    let logins: Vec<_> = (0..200).map(|_| begin_login(&node, "slow", "slow".to_owned())).collect();
+    let tokens: BTreeSet<_> = logins.into_iter().map(|login| node.run(login).unwrap().unwrap()).collect();
+    // A busy machine may let some come after the first check.
+    assert!(tokens.len() < 100, "{}", tokens.len());
+    assert_eq!(node.replica.store.tokens().len(), tokens.len());
+    assert!(!tokens.contains(&log_in(&node, "slow", "slow").unwrap()));
+}
+
+#[test]
+fn a_password_is_waited_for_beyond_the_time_of_a_request_and_no_longer_than_its_caller_stays() {
+    let node = with_a_slow_user();
+    let with = |password: String| {
+        let login = Some(("slow".to_owned(), password));
+        node.replica.service.caller(Credentials { login, ..Credentials::default() }).within(Duration::ZERO)
+    };
+    node.run(with("slow".to_owned()).status()).unwrap();
+    // A busy machine may end a check before it looks at the time.
+    let is_refused_in_time = |guess: u8| {
+        let hasty = with(guess.to_string()).staying(Some(Duration::ZERO));
+        matches!(node.run(hasty.status()), Err(Error::Overloaded { bound: Bound::Logins, .. }))
+    };
+    assert!((0..20).any(is_refused_in_time));
 }
 
 #[test]

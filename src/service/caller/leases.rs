@@ -163,7 +163,7 @@ impl Caller {
     /// [`Error::AnswerTooLarge`] for more keys than an answer may hold, and when
     /// no leader confirms in time.
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
-        let deadline = self.deadline();
+        let deadline = self.after_password(self.deadline()).await?;
         let request = if keys { Request::LeaseKeys(id) } else { Request::Look };
         self.look(request, Consistency::Linearizable, deadline).await?;
         let service = &self.service;

@@ -94,7 +94,7 @@ impl Caller {
         // Hashing is work, and not for everybody.
         self.ask(Request::Operate).await?;
         let no_password = password.is_none();
-        let hash = self.service.logins.hash_password(password.unwrap_or_default()).await?;
+        let hash = self.service.logins.hash_password(password.unwrap_or_default(), self.address()).await?;
         self.change_access(AccessChange::AddUser { name, hash, no_password }).await
     }
 
@@ -112,7 +112,7 @@ impl Caller {
     /// As [`Self::change_access`].
     pub async fn set_password(&self, name: String, password: String) -> Result<(), Error> {
         self.ask(Request::Operate).await?;
-        let hash = self.service.logins.hash_password(password).await?;
+        let hash = self.service.logins.hash_password(password, self.address()).await?;
         self.change_access(AccessChange::SetPassword { name, hash }).await
     }
 }
