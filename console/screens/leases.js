@@ -101,9 +101,11 @@ export function show(place, { root, signal, title }) {
       next = Date.now() + PAUSE;
       const { data, error } = await get('/v1/leases', { signal });
       trouble = error;
-      if (error) return;
-      const ids = new Set(data.leases.map(String));
-      all = ids.size;
+      // The list needs the right to read the keys of all leases. One that the address names is shown without
+      // it.
+      if (error && error.code !== 'permission_denied') return;
+      const ids = new Set(data?.leases.map(String) ?? place.rest.match(/^-?\d+$/));
+      all = data ? ids.size : null;
       for (const id of leases.keys()) if (!ids.has(id)) leases.delete(id);
       // One that the address names comes first.
       const fresh = [...ids].filter((id) => !leases.has(id)).sort((id, other) => (other === place.rest) - (id === place.rest));

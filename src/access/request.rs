@@ -22,11 +22,11 @@ pub enum Request<'a> {
     Txn(&'a Txn),
     /// The keys of a lease are listed.
     LeaseKeys(i64),
-    /// The lives of leases begin anew, which tells of no key.
-    Renew,
+    /// The lives of these leases begin anew, and with them those of their keys.
+    Renew(&'a [i64]),
     /// It is asked whether callers are asked who they are.
     Greet,
-    /// The cluster, its members, alarms and leases are looked at, which tells of no key.
+    /// The cluster, its members, its alarms or the time of a lease are looked at, which tells of no key.
     Look,
     /// A user is looked at.
     User(&'a str),
@@ -83,7 +83,7 @@ impl<'a> Request<'a> {
     /// Whether anything may be another one after it, for callers who only read.
     pub fn may_change(self) -> bool {
         match self {
-            Self::Write(_) | Self::Renew | Self::Manage => true,
+            Self::Write(_) | Self::Renew(_) | Self::Manage => true,
             Self::Txn(txn) => !txn.is_read_only(),
             Self::ReadKey(_)
             | Self::Read(_)
@@ -112,8 +112,12 @@ impl<'a> Request<'a> {
                 may(Need::Known)?;
                 may(Need::ReadOfLease(lease))
             }
+            Self::Renew(leases) => {
+                may(Need::Known)?;
+                leases.iter().try_for_each(|lease| may(Need::WriteOfLease(*lease)))
+            }
             Self::Greet => Ok(()),
-            Self::Renew | Self::Look => may(Need::Known),
+            Self::Look => may(Need::Known),
             Self::User(name) => may(Need::Oneself(name)),
             Self::Role(name) => may(Need::Holder(name)),
             Self::Measure => may(Need::Monitoring),

@@ -568,6 +568,9 @@ fn has_all<E>(
     rights: &KeySet,
     mut attached: impl FnMut(&Bytes) -> Result<Option<Bytes>, E>,
 ) -> Result<bool, E> {
+    if rights.covers(&KeyRange::all()) {
+        return Ok(true);
+    }
     let mut from = Bytes::new();
     while let Some(outside) = rights.first_outside(&from) {
         match attached(&outside)? {

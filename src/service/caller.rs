@@ -673,7 +673,8 @@ impl Caller {
         self.begin(Request::Write(command)).await
     }
 
-    async fn begin(&self, request: Request<'_>) -> Result<Author, Error> {
+    /// Whether a change is allowed, by the newest rules where those of this node say no; answers who asks.
+    pub(super) async fn begin(&self, request: Request<'_>) -> Result<Author, Error> {
         let deadline = self.after_password(self.deadline()).await?;
         match self.ask_until(deadline, request).await {
             // This node may not know yet that it is allowed.

@@ -264,7 +264,7 @@ fn rests_on_data(request: Request<'_>) -> bool {
         | Request::Operate
         | Request::BackUp => true,
         // How the cluster is, and who takes part in it, is said and changed where something is wrong.
-        Request::Renew | Request::Greet | Request::Look | Request::Measure | Request::Manage => false,
+        Request::Renew(_) | Request::Greet | Request::Look | Request::Measure | Request::Manage => false,
     }
 }
 

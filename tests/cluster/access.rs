@@ -200,9 +200,9 @@ const CALLS: [(&str, Told, Told); 49] = {
         ("/etcdserverpb.Watch/Watch", Anonymous, Denied),
         ("/etcdserverpb.Lease/LeaseGrant", Anonymous, Allowed),
         ("/etcdserverpb.Lease/LeaseRevoke", Anonymous, Denied),
-        ("/etcdserverpb.Lease/LeaseKeepAlive", Anonymous, Allowed),
+        ("/etcdserverpb.Lease/LeaseKeepAlive", Anonymous, Denied),
         ("/etcdserverpb.Lease/LeaseTimeToLive", Anonymous, Denied),
-        ("/etcdserverpb.Lease/LeaseLeases", Anonymous, Allowed),
+        ("/etcdserverpb.Lease/LeaseLeases", Anonymous, Denied),
         ("/etcdserverpb.Cluster/MemberAdd", Anonymous, Denied),
         ("/etcdserverpb.Cluster/MemberRemove", Anonymous, Denied),
         ("/etcdserverpb.Cluster/MemberUpdate", Anonymous, Denied),
@@ -245,13 +245,15 @@ const CALLS: [(&str, Told, Told); 49] = {
 
 /// The calls that need rights to keys and nothing else. Of the others, those that are refused to a user
 /// without rights need the role `root`.
-const OF_KEYS: [&str; 14] = [
+const OF_KEYS: [&str; 16] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/DeleteRange",
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseRevoke",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Lease/LeaseLeases",
     "/etcdserverpb.Lease/LeaseTimeToLive",
     "/v3lockpb.Lock/Lock",
     "/v3lockpb.Lock/Unlock",

@@ -78,7 +78,8 @@ impl Client {
     /// Renews a lease: it lives its whole time again.
     ///
     /// # Errors
-    /// `Api` with code `lease_not_found` if it has ended.
+    /// `Api` with code `lease_not_found` if it has ended; `PermissionDenied` unless the user may write all of
+    /// its keys.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<Lease, Error> {
         let path = format!("/v1/leases/{id}/keep-alive");
         self.execute(&Call::new(Method::POST, path, Effect::RepeatableWrite)).await?.json()
@@ -109,6 +110,9 @@ impl Client {
     }
 
     /// The ids of all leases.
+    ///
+    /// # Errors
+    /// `PermissionDenied` unless the user may read all keys of all of them.
     pub async fn leases(&self) -> Result<Leases, Error> {
         self.execute(&Call::read("/v1/leases")).await?.json()
     }

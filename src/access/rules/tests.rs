@@ -127,6 +127,8 @@ fn each_kind_of_caller_may_what_etcd_allows() {
         (Request::Write(&without), true, None),
         (Request::LeaseKeys(7), true, denied),
         (Request::LeaseKeys(8), true, None),
+        (Request::Renew(&[8, 7]), true, denied),
+        (Request::Renew(&[8]), true, None),
         (Request::Look, true, None),
         (Request::Measure, true, denied),
         (Request::Operate, true, denied),

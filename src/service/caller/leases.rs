@@ -2,6 +2,10 @@
 //!
 //! Granting and revoking are writes like any other. Questions are answered from this node's mirror of the
 //! leases, after the read index was confirmed.
+//!
+//! A renewal is judged here alone, each time: those of many callers share one command, which has no author.
+//! It is answered when this node has applied it, so that the next one meets all rules and keys that came
+//! before.
 
 use std::time::{Duration, Instant as StdInstant};
 
@@ -9,11 +13,13 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::access::Request;
+use crate::access::{AccessRefusal, Request};
 use crate::command::{Command, OutcomeResult, Write};
+use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
 use crate::leases::renewals::LeaseRenewed;
 use crate::mvcc::{Meter, ReadError, Room, Store};
 use crate::store::MAX_ANSWER_BYTES;
@@ -135,26 +141,36 @@ impl Caller {
         }
     }
 
-    /// Starts the time to live of a lease anew.
+    /// Starts the time to live of a lease anew, for a caller who may write all of its keys.
     ///
     /// # Errors
     /// [`Error::Overloaded`] when too many wait for it, and as [`Self::write`],
     /// but for an unknown outcome: renewing again does no harm, so it was tried
     /// again until time was up.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
-        self.ask(Request::Renew).await?;
+        self.begin(Request::Renew(&[id])).await?;
         self.service.leases.renewals.renew(id).await
     }
 
     /// Starts the time to live of each of `ids` anew, and answers for each in its order.
     ///
     /// Waits where [`Self::lease_keep_alive`] finds too many that wait; its other errors are the
-    /// same.
+    /// same. The first lease that is not allowed is refused with all that follow it.
     pub async fn lease_keep_all_alive(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
-        if let Err(error) = self.ask(Request::Renew).await {
-            return vec![Err(error); ids.len()];
+        let renewals = &self.service.leases.renewals;
+        let Err(error) = self.begin(Request::Renew(ids)).await else { return renewals.renew_all(ids).await };
+        let mut allowed = Vec::new();
+        if matches!(error, Error::Access(AccessRefusal::Denied)) {
+            for id in ids {
+                if self.ask(Request::Renew(&[*id])).await.is_err() {
+                    break;
+                }
+                allowed.push(*id);
+            }
         }
-        self.service.leases.renewals.renew_all(ids).await
+        let mut renewed = renewals.renew_all(&allowed).await;
+        renewed.resize(ids.len(), Err(error));
+        renewed
     }
 
     /// Tells what is known of a lease, with its keys if `keys` is set.
@@ -191,11 +207,31 @@ impl Caller {
     /// first.
     ///
     /// # Errors
-    /// When no leader confirms in time.
+    /// [`AccessRefusal::Denied`] unless the caller may read all keys of all of them, and when no leader
+    /// confirms in time.
     pub async fn leases(&self) -> Result<(i64, Vec<i64>), Error> {
         self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
-        let ids = self.service.node.store.leases().ids();
-        Ok((self.service.node.revision(), ids))
+        let author = self.ask(Request::Look).await?;
+        let node = &self.service.node;
+        let (rules, ids) = (node.store.rules_now(), node.store.leases().ids());
+        if rules.judge_reading(&author, &KeyRange::all()).is_some() {
+            // A few looks at the disk for each lease are as much work as a range is.
+            let _place = self.enter(CallKind::Ranges, &author)?;
+            let ids = ids.clone();
+            let judge = move |store: &Store, meter: &Meter<'_>| {
+                let mut attached = |lease, from: &Bytes| -> Result<_, ReadError> {
+                    meter.count(from.len())?;
+                    Ok(store.first_lease_key(lease, from)?)
+                };
+                let judge =
+                    |id: &i64| rules.judge(&author, Request::LeaseKeys(*id), &mut attached).transpose();
+                ids.iter().find_map(judge).transpose()
+            };
+            if let Some(refusal) = node.scan(self.holder(), self.deadline(), judge).await? {
+                return Err(refusal.into());
+            }
+        }
+        Ok((node.revision(), ids))
     }
 }
 

@@ -1,9 +1,15 @@
 //! Rights to the keys of leases: who ends a lease removes them all, and who attaches a key to one ties it
 //! to them.
 
+use futures_util::stream;
+use kvorum_etcd_proto::etcdserverpb::LeaseKeepAliveRequest;
+use kvorum_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 
-use super::{Call, Told, base64, fast, guard};
+use super::{Call, Told, attach_a_key, base64, channel, fast, guard, request_by};
 
 /// Keys that a lease has.
 const ATTACHED: [&[&str]; 5] = [&[], &["b/1"], &["b/1", "b/2"], &["b/1", "c"], &["a"]];
@@ -13,11 +19,15 @@ fn post(path: &str, body: &Value) -> Call {
     ("POST", path.to_owned(), body.to_string())
 }
 
-/// The calls that tell the keys of a lease.
+/// The calls that tell the keys of a lease, list it, or keep it alive.
 fn looks(id: usize) -> Vec<Call> {
     vec![
         post("/v3/lease/timetolive", &json!({"ID": id.to_string(), "keys": true})),
         ("GET", format!("/v1/leases/{id}?keys=true"), String::new()),
+        post("/v3/lease/leases", &json!({})),
+        ("GET", "/v1/leases".to_owned(), String::new()),
+        post("/v3/lease/keepalive", &json!({"ID": id.to_string()})),
+        ("POST", format!("/v1/leases/{id}/keep-alive"), String::new()),
     ]
 }
 
@@ -46,7 +56,7 @@ fn ends(id: usize) -> Vec<Call> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_is_looked_at_joined_and_ended_by_the_rights_to_all_of_its_keys() {
+async fn a_lease_is_looked_at_renewed_joined_and_ended_by_the_rights_to_all_of_its_keys() {
     let cluster = fast().form(1).await;
     let callers = guard(&cluster).await.patient();
     for (id, keys) in (100_usize..).zip(ATTACHED) {
@@ -76,4 +86,33 @@ async fn a_lease_is_looked_at_joined_and_ended_by_the_rights_to_all_of_its_keys(
             }
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_renewal_on_an_open_stream_needs_the_right_to_write_the_keys() {
+    let cluster = fast().form(1).await;
+    attach_a_key(&cluster).await;
+    let (addr, bob) = (cluster.addr(1), guard(&cluster).await.bob);
+    cluster.http.post(addr, "/v3/lease/grant", &json!({"ID": "8", "TTL": "600"})).await.ok();
+    cluster.http.post(addr, "/v3/kv/put", &json!({"key": base64("b/lock"), "lease": "8"})).await.ok();
+    let mut leases = LeaseClient::new(channel(&cluster).await);
+
+    // Renewals that arrive together are answered up to the first that is not allowed.
+    let together = stream::iter([8, 8, 7].map(|id| LeaseKeepAliveRequest { id }));
+    let mut answers = leases.lease_keep_alive(request_by(Some(&bob), together)).await.unwrap().into_inner();
+    for _ in 0..2 {
+        assert_eq!(answers.message().await.unwrap().unwrap().ttl, 600);
+    }
+    assert_eq!(answers.message().await.unwrap_err().code(), Code::PermissionDenied);
+
+    let (renew, requests) = mpsc::channel(1);
+    let requests = request_by(Some(&bob), ReceiverStream::new(requests));
+    let mut answers = leases.lease_keep_alive(requests).await.unwrap().into_inner();
+    renew.send(LeaseKeepAliveRequest { id: 8 }).await.unwrap();
+    assert_eq!(answers.message().await.unwrap().unwrap().ttl, 600);
+    // The right to read them is not enough.
+    let right = json!({"key": base64("b/"), "range_end": base64("b0"), "permType": "READ"});
+    cluster.http.post(addr, "/v3/auth/role/grant", &json!({"name": "r", "perm": right})).await.ok();
+    renew.send(LeaseKeepAliveRequest { id: 8 }).await.unwrap();
+    assert_eq!(answers.message().await.unwrap_err().code(), Code::PermissionDenied);
 }

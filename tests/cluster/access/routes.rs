@@ -20,7 +20,7 @@ const OPEN: [&str; 7] = [
 ];
 
 /// The calls that each user may make, whatever its rights.
-const KNOWN: [&str; 15] = [
+const KNOWN: [&str; 13] = [
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{file}",
@@ -31,15 +31,13 @@ const KNOWN: [&str; 15] = [
     "GET /v1/quotas",
     "GET /v1/moments",
     "GET /v1/backup/status",
-    "GET /v1/leases",
     "GET /v1/leases/{id}",
     "POST /v1/leases",
-    "POST /v1/leases/{id}/keep-alive",
     "POST /v1/batch",
 ];
 
 /// The calls that need rights to keys and nothing else.
-const KEYED: [&str; 14] = [
+const KEYED: [&str; 16] = [
     "POST /write",
     "POST /read",
     "GET /read-all",
@@ -53,6 +51,8 @@ const KEYED: [&str; 14] = [
     "POST /v1/txn",
     "GET /v1/quotas/{prefix}",
     "GET /v1/watch",
+    "GET /v1/leases",
+    "POST /v1/leases/{id}/keep-alive",
     "DELETE /v1/leases/{id}",
 ];
 

@@ -77,7 +77,8 @@ fn cluster(request: &Request, meanwhile: &str) -> Step {
         }
         "/v1/moments" => json!({ "revision": 5, "time_ms": 1_577_934_245_000_u64 }),
         "/v1/members" => json!({ "members": [] }),
-        "/v1/leases" => json!({ "revision": 9, "leases": [8] }),
+        "/v1/leases/8" => json!({ "revision": 9, "id": 8, "ttl": 5, "granted_ttl": 10 }),
+        "/v1/leases/7" => return Step::error(404, "lease_not_found"),
         _ => return Step::error(404, "not_found"),
     };
     Step::reply(200, answer.to_string())

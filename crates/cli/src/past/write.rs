@@ -5,7 +5,7 @@
 //! others of a transaction come back at one revision. The inner ones are grouped, since each list of a
 //! transaction has a bound.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
@@ -71,8 +71,8 @@ pub(super) struct Writer<'a> {
     client: &'a Client,
     waiting: Vec<Change>,
     bytes: usize,
-    /// The leases that live, once that matters.
-    leases: Option<BTreeSet<i64>>,
+    /// Whether each lease lives that was asked for. A list of all would need the right to read others' keys.
+    leases: BTreeMap<i64, bool>,
     pub(super) parts: Vec<Part>,
     /// Keys that somebody has written meanwhile: how many, and the first ones.
     pub(super) left_alone: u64,
@@ -87,7 +87,7 @@ impl<'a> Writer<'a> {
             client,
             waiting: Vec::new(),
             bytes: 0,
-            leases: None,
+            leases: BTreeMap::new(),
             parts: Vec::new(),
             left_alone: 0,
             named: Vec::new(),
@@ -123,10 +123,15 @@ impl<'a> Writer<'a> {
     /// The lease, if it still lives.
     async fn living(&mut self, lease: Option<i64>) -> Result<Option<i64>, Failure> {
         let Some(lease) = lease else { return Ok(None) };
-        if self.leases.is_none() {
-            self.leases = Some(self.client.leases().await?.leases.into_iter().collect());
-        }
-        let lives = self.leases.as_ref().is_some_and(|leases| leases.contains(&lease));
+        let lives = match self.leases.get(&lease) {
+            Some(lives) => *lives,
+            None => match self.client.lease_time_to_live(lease, false).await {
+                Ok(_) => true,
+                Err(error) if error.code() == "lease_not_found" => false,
+                Err(error) => return Err(error.into()),
+            },
+        };
+        self.leases.insert(lease, lives);
         self.without_lease += u64::from(!lives);
         Ok(lives.then_some(lease))
     }
@@ -162,9 +167,7 @@ impl<'a> Writer<'a> {
     /// Takes a lease that has ended since from the changes; answers whether any had it.
     fn detach(&mut self, changes: &mut [Change], ended: Option<&Value>) -> bool {
         let Some(ended) = ended.and_then(Value::as_i64) else { return false };
-        if let Some(leases) = &mut self.leases {
-            leases.remove(&ended);
-        }
+        self.leases.insert(ended, false);
         let mut keys = 0;
         for (_, lease) in changes.iter_mut().filter_map(|change| change.past.as_mut()) {
             if *lease == Some(ended) {

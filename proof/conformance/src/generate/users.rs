@@ -136,7 +136,9 @@ fn of_keys() -> impl Strategy<Value = Step> {
 fn of_leases() -> impl Strategy<Value = Step> {
     prop_oneof![
         lease().prop_map(|id| Step::Revoke { id }),
+        lease().prop_map(|id| Step::KeepAlive { id }),
         (lease(), any::<bool>()).prop_map(|(id, keys)| Step::TimeToLive { id, keys }),
+        Just(Step::Leases),
     ]
 }
 
