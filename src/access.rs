@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 /// The user who switches authentication on, and the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// The role that may look at the whole of a cluster, and at no key: status, members, alarms, figures
-/// and hashes of the state.
+/// The role that may look at the whole of a cluster, and at no key: status, members, alarms and figures. With
+/// the right to read all keys besides, it may ask for hashes of the state by etcd's calls.
 ///
 /// It is there without being made, as `root` is, and is granted by etcd's own call. Its name has a
 /// prefix that no role of a user's happens to have, and nobody can make a role of that name. In a

@@ -175,7 +175,7 @@ function cellsOf(member, isLost) {
       below(t('node.free', { size: size(free) }))],
     size(status.resident_bytes),
     size(status.data_bytes),
-    [h('code', { title: hash }, hash.slice(0, 8)), below(t('revision', status))],
+    [hash ? h('code', { title: hash }, hash.slice(0, 8)) : '–', below(t('revision', status))],
     [status.version, days != null && below(t('node.certificate', { days }))],
   ];
 }

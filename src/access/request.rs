@@ -32,7 +32,8 @@ pub enum Request<'a> {
     User(&'a str),
     /// A role is looked at.
     Role(&'a str),
-    /// The state is measured, which tells of no key: its hash, at any revision.
+    /// The hash of the state is asked for, at any revision. Guesses of any key and value can be tried against
+    /// it.
     Measure,
     /// The whole is looked at: snapshots for etcd, all users and roles.
     Operate,
@@ -120,7 +121,10 @@ impl<'a> Request<'a> {
             Self::Look => may(Need::Known),
             Self::User(name) => may(Need::Oneself(name)),
             Self::Role(name) => may(Need::Holder(name)),
-            Self::Measure => may(Need::Monitoring),
+            Self::Measure => {
+                may(Need::Monitoring)?;
+                may(Need::Read(KeyRange::all()))
+            }
             Self::Operate | Self::BackUp | Self::Manage => may(Need::Root),
         }
     }

@@ -57,7 +57,8 @@ pub struct Status {
     /// The newest compacted revision; zero when nothing was compacted.
     pub compacted_revision: i64,
     /// Hash over all changes up to `revision`, and over users and roles, 16 hexadecimal digits:
-    /// replicas that have applied the same agree on it.
+    /// replicas that have applied the same agree on it. Absent for callers who may not read all keys.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub state_hash: String,
     /// Bytes of its data on disk.
     pub data_bytes: u64,

@@ -31,7 +31,7 @@ use crate::edge::inflight::Held;
 use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 use crate::error::Error;
-use crate::service::{Caller, Contact, Credentials, Service};
+use crate::service::{Caller, Contact, Credentials, Service, Sight};
 
 /// A body is given its time again for each further piece of this size.
 const BODY_PROGRESS_BYTES: usize = 64 << 10;
@@ -114,11 +114,10 @@ impl OpenCall {
         self.0.shared.console
     }
 
-    /// Whether the caller may look at the cluster's state, too. It is found out soon or not at all, as
+    /// The part of the cluster's state that the caller may look at. It is found out soon or not at all, as
     /// the answer must not wait for other nodes.
-    pub(super) async fn may_look(&self) -> bool {
-        let looked = tokio::time::timeout(LOOK_PATIENCE, self.0.caller.may_look()).await;
-        matches!(looked, Ok(Ok(())))
+    pub(super) async fn sight(&self) -> Sight {
+        tokio::time::timeout(LOOK_PATIENCE, self.0.caller.sight()).await.unwrap_or(Sight::Outside)
     }
 
     /// As [`Call::query`].

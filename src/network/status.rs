@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use super::call::{Call, OpenCall};
 use super::error::{ErrorAnswer, Failure};
 use crate::metrics::Form;
-use crate::service::{Sight, Status};
+use crate::service::Status;
 
 /// The version of the stored format that this release writes.
 const FORMAT: u32 = 1;
@@ -82,7 +82,8 @@ pub(super) async fn status(call: Call) -> Result<HttpResponse, Failure> {
 /// The Raft metrics as JSON; all metrics as text if `Accept` names
 /// `application/openmetrics-text` or `text/plain`, as Prometheus does, in the form
 /// that it names. With authentication on, strangers see neither the members' addresses
-/// nor how many keys, revisions and leases there are.
+/// nor how many keys, revisions and leases there are, and users see the quotas of prefixes that they may
+/// read.
 #[utoipa::path(get, path = "/metrics", tag = "status",
     responses((status = 200, description = "the metrics", content(
         (Object = "application/json"),
@@ -93,12 +94,12 @@ pub(super) async fn metrics(call: OpenCall) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
     let accept = call.request().headers().get_all(header::ACCEPT).filter_map(|line| line.to_str().ok());
     let form = Form::asked(accept);
-    let sight = if call.may_look().await { Sight::Whole } else { Sight::Outside };
+    let sight = call.sight().await;
     match form {
         Some(form) => {
-            let text = call.node().prometheus(form, sight);
+            let text = call.node().prometheus(form, &sight);
             Ok(HttpResponse::Ok().content_type(form.content_type()).body(text))
         }
-        None => Ok(HttpResponse::Ok().json(call.node().raft_metrics(sight))),
+        None => Ok(HttpResponse::Ok().json(call.node().raft_metrics(&sight))),
     }
 }

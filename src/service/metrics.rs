@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 
 use super::Service;
 use crate::NodeId;
+use crate::access::Author;
+use crate::keyspace::KeyRange;
 use crate::metrics::{Buckets, Figures, Form};
 use crate::openraft_network::traffic::PeerFigures;
 
@@ -51,24 +53,23 @@ pub struct DiskVitals {
 }
 
 /// How much of a node's figures somebody gets to see.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sight {
-    /// All of them.
-    Whole,
+    /// All of them, but those of prefixes that this caller may not read.
+    Of(Author),
     /// Those that tell neither where the members are nor how many keys and revisions there are.
     Outside,
 }
 
 /// The figures that tell of the keys.
-const CONTENTS: [&str; 6] =
-    ["revision", "compacted_revision", "keys_estimate", "leases", "quota_limit_bytes", "quota_used_bytes"];
+const CONTENTS: [&str; 4] = ["revision", "compacted_revision", "keys_estimate", "leases"];
 
 impl Service {
     /// Raft's metrics as `/metrics` gives them in JSON.
-    pub fn raft_metrics(&self, sight: Sight) -> Value {
+    pub fn raft_metrics(&self, sight: &Sight) -> Value {
         let metrics = self.node.metrics();
         let membership = &metrics.membership_config;
-        let told = membership.nodes().filter(|_| sight == Sight::Whole);
+        let told = membership.nodes().filter(|_| *sight != Sight::Outside);
         let nodes: serde_json::Map<_, _> =
             told.map(|(id, member)| (id.to_string(), json!({"addr": member.addr}))).collect();
         let replication = metrics.replication.as_ref().map(|replication| {
@@ -126,7 +127,7 @@ impl Service {
     }
 
     /// The figures as text.
-    pub fn prometheus(&self, form: Form, sight: Sight) -> String {
+    pub fn prometheus(&self, form: Form, sight: &Sight) -> String {
         let mut figures = Figures::default();
         self.raft_figures(&mut figures);
         self.storage_figures(&mut figures);
@@ -138,8 +139,13 @@ impl Service {
             more(&mut figures);
         }
         figures.process();
-        if sight == Sight::Outside {
-            figures.leave_out(&CONTENTS);
+        match sight {
+            Sight::Of(author) => {
+                let rules = self.node.store.rules_now();
+                let may_read = |keys: &KeyRange| rules.judge_reading(author, keys).is_none();
+                self.upkeep.quota_figures(&mut figures, may_read);
+            }
+            Sight::Outside => figures.leave_out(&CONTENTS),
         }
         figures.encode(form)
     }
@@ -251,7 +257,6 @@ impl Service {
             out.gauge("state_quota_bytes", help, most);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
         }
-        self.upkeep.quota_figures(out);
     }
 
     fn integrity_figures(&self, out: &mut Figures) {

@@ -163,23 +163,21 @@ impl Integrity {
 
     /// Acts on a difference that is confirmed.
     async fn conclude(&self, me: NodeId, found: &Comparison, verdict: Verdict) {
-        let (revision, hashes) = (found.revision, found.listed());
+        let (revision, camps) = (found.revision, found.camps());
         let is_undecided = verdict == Verdict::Split;
         let difference = match verdict {
             Verdict::Unknown | Verdict::Same => return,
-            Verdict::Damaged { right } => {
-                let mine = found.hashes.get(&me).copied().unwrap_or_default();
-                let damage = format!(
-                    "at revision {revision} its state hash is {mine:016x}, and a majority has {right:016x} ({hashes})"
-                );
+            Verdict::Damaged { right: _ } => {
+                let damage =
+                    format!("at revision {revision} its state hash is not that of a majority ({camps})");
                 self.withdraw(&damage).await;
                 return;
             }
             Verdict::Others(nodes) => format!(
-                "the data of nodes {nodes:?} is damaged: at revision {revision} it differs from that of a majority ({hashes})"
+                "the data of nodes {nodes:?} is damaged: at revision {revision} it differs from that of a majority ({camps})"
             ),
             Verdict::Split => format!(
-                "the members' data differs at revision {revision}, and no majority says which is right ({hashes})"
+                "the members' data differs at revision {revision}, and no majority says which is right ({camps})"
             ),
         };
         tracing::error!("{difference}");

@@ -20,6 +20,7 @@ use crate::consensus::consistency::Consistency;
 use crate::consensus::view::View;
 use crate::deadline::Deadline;
 use crate::error::Error;
+use crate::keyspace::KeyRange;
 use crate::metrics::Figures;
 
 /// How many of them figures tell of: each label costs those who collect them something.
@@ -95,11 +96,12 @@ impl Upkeep {
     }
 
     /// Adds the first quotas to the figures.
-    pub(crate) fn quota_figures(&self, out: &mut Figures) {
+    pub(crate) fn quota_figures(&self, out: &mut Figures, may_read: impl Fn(&KeyRange) -> bool) {
         let quotas = self.node.store.store().quotas();
         // Two prefixes never look alike, whatever their bytes are.
         let label = |prefix: &Bytes| vec![("prefix", prefix.escape_ascii().to_string())];
-        let told = || quotas.iter().take(MAX_TOLD);
+        let is_told = |prefix: &Bytes| may_read(&KeyRange::prefix(prefix.clone()));
+        let told = || quotas.iter().filter(|(prefix, _)| is_told(prefix)).take(MAX_TOLD);
         let limits = told().map(|(prefix, quota)| (label(prefix), quota.limit));
         out.gauges("quota_limit_bytes", "Bytes that the keys with a prefix may take together", limits);
         let used = told().map(|(prefix, quota)| (label(prefix), quota.used));

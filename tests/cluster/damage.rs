@@ -140,7 +140,7 @@ async fn a_replica_that_has_applied_something_else_is_sent_everything_anew_while
         store.close().unwrap();
     })
     .await;
-    assert!(cluster.nodes[&odd].log().contains("its state hash is"));
+    assert!(cluster.nodes[&odd].log().contains("its state hash is not that of a majority (nodes ["));
     for id in cluster.ids() {
         assert_eq!(cluster.get(id, "k", "local").await.as_deref(), Some("right"), "on node {id}");
     }

@@ -21,10 +21,10 @@ pub(crate) const HELP: &str = help!(
   kvorum status -o json | jq -r '.nodes[] | select(.leader).addr'
 
 The leader is marked with *. LAG is how many log entries a node is behind the
-leader. Nodes at the same revision must show the same HASH. CERTIFICATE is how
-long a node's certificate is still valid, if it has one. The exit code is 5 if no
-leader is confirmed, and 1 if an alarm is raised, data is damaged or another cluster
-was made of a member."
+leader. Nodes at the same revision must show the same HASH, which is told to users
+who may read all keys. CERTIFICATE is how long a node's certificate is still valid,
+if it has one. The exit code is 5 if no leader is confirmed, and 1 if an alarm is
+raised, data is damaged or another cluster was made of a member."
 );
 
 /// Arguments of `status`.

@@ -94,7 +94,8 @@ pub struct NodeStatus {
     /// The revision below which the past cannot be read.
     #[serde(default)]
     pub compacted_revision: i64,
-    /// A hash of its state, in hexadecimal; equal on nodes at equal revisions.
+    /// A hash of its state, in hexadecimal; equal on nodes at equal revisions. Absent for users who may not
+    /// read all keys.
     pub state_hash: Option<String>,
     /// Bytes of its data on disk.
     #[serde(default)]

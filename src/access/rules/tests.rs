@@ -167,7 +167,7 @@ fn the_built_in_role_sees_the_whole_and_no_key() {
     assert_eq!(fixture.change(&grant_role("bob", MONITORING)), Ok(1));
     let bob = fixture.author("bob");
     for (request, refused) in [
-        (Request::Measure, None),
+        (Request::Measure, Some(AccessRefusal::Denied)),
         (Request::Look, None),
         (Request::Role(MONITORING), None),
         (Request::Read(&one("k")), Some(AccessRefusal::Denied)),
@@ -179,6 +179,8 @@ fn the_built_in_role_sees_the_whole_and_no_key() {
     }
     let restored = Rules::decode(fixture.0.encode().unwrap().into()).unwrap();
     assert!(restored.user("bob").unwrap().roles.contains(MONITORING));
+    assert_eq!(fixture.change(&grant("r", Right::Read, KeyRange::From("\0".into()))), Ok(1));
+    assert_eq!(fixture.judge(&fixture.author("bob"), Request::Measure), None);
     assert_eq!(fixture.change(&revoke_role("bob", MONITORING)), Ok(1));
     assert_eq!(fixture.judge(&fixture.author("bob"), Request::Measure), Some(AccessRefusal::Denied));
 }

@@ -184,8 +184,8 @@ fn count(place: &Path, replayed: &Replayed, may_go_on: &dyn Fn() -> bool) -> Res
     let Replayed { revision: wanted, state_hash, .. } = replayed;
     if (revision, hash) != (*wanted, *state_hash) {
         return Err(format!(
-            "the restored state has revision {revision} and hash {hash:016x} on disk, and had {wanted} and \
-             {state_hash:016x} before; check the disk of this node"
+            "the restored state on disk, of revision {revision}, is not the one of revision {wanted} that \
+             was written; check the disk of this node"
         ));
     }
     store.prove_within(&Meter::asking(may_go_on)).map_err(text)?;

@@ -208,10 +208,10 @@ fn a_snapshot_for_etcd_holds_hashes_and_no_token_and_users_are_no_keys() {
 }
 
 #[test]
-fn the_monitoring_role_sees_hashes_members_and_alarms_and_no_key() {
+fn the_monitoring_role_sees_members_and_alarms_and_neither_key_nor_hash() {
     let node = guarded(|_| {});
     let (prom, bob) = (with_names(&node, &["prom"], None), with_names(&node, &["bob"], None));
-    assert!(node.run(prom.hash_at(0)).is_ok());
+    assert_eq!(refused(node.run(prom.hash_at(0))), AccessRefusal::Denied);
     assert!(node.run(prom.status()).is_ok());
     assert!(node.run(prom.members()).is_ok());
     assert!(node.run(prom.alarms()).is_ok());

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use super::Caller;
 use crate::NodeId;
-use crate::access::Request;
+use crate::access::{Author, Request};
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
+use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::edge::gate::CallPermit;
 use crate::error::Error;
@@ -15,6 +16,7 @@ use crate::keyspace::KeyRange;
 use crate::members::greeting::Introduction;
 use crate::members::list::ClusterMember;
 use crate::members::status::Status;
+use crate::service::metrics::Sight;
 use crate::service::prefix_load::LoadByPrefix;
 use crate::service::status::{ClusterStatus, StateHash};
 use crate::upkeep::snapshots::SnapshotInfo;
@@ -133,8 +135,13 @@ impl Caller {
     /// # Errors
     /// When that is not allowed; unreachable members are part of the answer.
     pub async fn members(&self) -> Result<ClusterStatus, Error> {
-        let _place = self.ask_for_work(Request::Look).await?;
-        self.service.cluster_status(self.patience()).await
+        let author = self.ask(Request::Look).await?;
+        let _place = self.enter(CallKind::Administration, &author)?;
+        let mut cluster = self.service.cluster_status(self.patience()).await?;
+        for status in cluster.members.iter_mut().filter_map(|member| member.status.as_mut()) {
+            self.withhold_hash(&author, status);
+        }
+        Ok(cluster)
     }
 
     /// The account that the node which is asked gives of itself.
@@ -142,8 +149,23 @@ impl Caller {
     /// # Errors
     /// When that is not allowed.
     pub async fn status(&self) -> Result<Status, Error> {
-        self.ask(Request::Look).await?;
-        Ok(self.service.status())
+        let author = self.ask(Request::Look).await?;
+        let mut status = self.service.status();
+        self.withhold_hash(&author, &mut status);
+        Ok(status)
+    }
+
+    /// Takes the state hash out unless `author` may read all keys: guesses of a value can be tried against
+    /// it.
+    fn withhold_hash(&self, author: &Author, status: &mut Status) {
+        if self.service.node.store.rules().judge_reading(author, &KeyRange::all()).is_some() {
+            status.state_hash.clear();
+        }
+    }
+
+    /// The part of the node's figures that the caller gets to see.
+    pub async fn sight(&self) -> Sight {
+        self.ask(Request::Look).await.map_or(Sight::Outside, Sight::Of)
     }
 
     /// The keys that clients of that node have read and written lately, by prefixes which the caller may

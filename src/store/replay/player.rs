@@ -128,9 +128,10 @@ impl Player {
         if (revision, hash) == told {
             return Ok(());
         }
-        let (told, told_hash) = told;
+        // No hash is named: every user may read why a test restore has failed.
+        let (told, _) = told;
         let reason = format!(
-            "it leads to revision {revision} with the state hash {hash:016x}, and the cluster had revision {told} with {told_hash:016x}"
+            "it leads to revision {revision}, and not to the state hash of the cluster at revision {told}"
         );
         Err(ReplayError::spoiled(&self.cluster_id, object, reason))
     }

@@ -66,10 +66,14 @@ impl Comparison {
             || voters.all(|id| self.hashes.contains_key(id))
     }
 
-    /// The hashes, for people.
-    pub(super) fn listed(&self) -> String {
-        let each = self.hashes.iter().map(|(id, hash)| format!("{hash:016x} on node {id}"));
-        each.collect::<Vec<_>>().join(", ")
+    /// The members that agree with each other, for people. It names no hash, since every user may read it.
+    pub(super) fn camps(&self) -> String {
+        let mut camps = BTreeMap::<u64, Vec<NodeId>>::new();
+        for (id, hash) in &self.hashes {
+            camps.entry(*hash).or_default().push(*id);
+        }
+        let camps: BTreeSet<_> = camps.values().map(|nodes| format!("nodes {nodes:?}")).collect();
+        Vec::from_iter(camps).join(" against ")
     }
 }
 

@@ -55,3 +55,29 @@ async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members
     let listed = ServerReflectionClient::new(channel).server_reflection_info(stream::iter([list])).await;
     assert!(listed.unwrap().into_inner().message().await.unwrap().is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn figures_that_are_made_of_keys_are_told_to_those_who_may_read_them() {
+    let cluster = fast().form(1).await;
+    let callers = guard(&cluster).await.patient();
+    let addr = cluster.addr(1);
+    for path in ["/v1/quotas/b/", "/v1/quotas/s/"] {
+        cluster.http.call("PUT", addr, path, &[], json!({"limit_bytes": 100}).to_string()).await.ok();
+    }
+    for (who, prefixes, has_hash) in [
+        (&callers.nobody, [false, false], false),
+        (&callers.bob, [true, false], false),
+        (&callers.keeper, [true, true], true),
+        (&callers.root, [true, true], true),
+    ] {
+        let headers = [("accept", "text/plain"), ("authorization", who.as_str())];
+        let told = async |path| callers.http.call("GET", addr, path, &headers, "").await.ok().text();
+        for path in ["/v1/status", "/v1/members"] {
+            assert_eq!(told(path).await.contains("state_hash"), has_hash, "{path}");
+        }
+        for path in ["/metrics", "/v1/quotas"] {
+            let text = told(path).await;
+            assert_eq!(["\"b/\"", "\"s/\""].map(|prefix| text.contains(prefix)), prefixes, "{path}");
+        }
+    }
+}
