@@ -11,7 +11,8 @@ use utoipa::ToSchema;
 use super::call::{Call, OpenCall};
 use super::error::{ErrorAnswer, Failure};
 use crate::metrics::Form;
-use crate::service::Status;
+use crate::service::probes::no_leader;
+use crate::service::{Sight, Status};
 
 /// The version of the stored format that this release writes.
 const FORMAT: u32 = 1;
@@ -52,11 +53,13 @@ pub(super) async fn health(call: OpenCall) -> Result<HttpResponse, Failure> {
 #[utoipa::path(get, path = "/ready", tag = "status",
     responses(
         (status = 200, description = "has a leader and has caught up", body = StateAnswer),
-        (status = 503, description = "not ready; the message says why", body = ErrorAnswer),
+        (status = 503, description = "not ready; the message tells users why", body = ErrorAnswer),
     ))]
 pub(super) async fn ready(call: OpenCall) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
-    call.node().ready().await?;
+    if let Err(reason) = call.node().ready().await {
+        return Err(if call.sight().await == Sight::Outside { no_leader() } else { reason }.into());
+    }
     Ok(HttpResponse::Ok().json(StateAnswer { status: "ready" }))
 }
 

@@ -44,6 +44,7 @@ use tokio::sync::OnceCell;
 pub use self::backups::BackupPlace;
 use super::Service;
 use super::credentials::{Credentials, fingerprint, parted};
+use super::probes::no_leader;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
@@ -463,7 +464,7 @@ impl Caller {
             return match self.knows_token(shown) {
                 Some(_) => Ok(()),
                 // Up to where the leader is, and not to the index that the client names.
-                None => self.service.consensus.wait_for(Consistency::Linearizable, deadline).await,
+                None => self.catch_up(Consistency::Linearizable, deadline).await,
             };
         }
         if let Some((name, password)) = &shown.login {
@@ -492,7 +493,7 @@ impl Caller {
         match check().await {
             Err(Error::Access(refusal)) => {
                 // This node may not know the user or the password yet.
-                service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+                self.catch_up(Consistency::Linearizable, self.deadline()).await?;
                 if Arc::ptr_eq(&rules, &service.node.store.rules_now()) {
                     return Err(refusal.into());
                 }
@@ -502,7 +503,21 @@ impl Caller {
         }
     }
 
-    /// Has a password checked that was not yet. Answers the deadline of the request, whose time begins anew then.
+    /// Waits until this node's state is as recent as `consistency` demands. Strangers are not told why it is
+    /// not.
+    async fn catch_up(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
+        self.service.consensus.wait_for(consistency, deadline).await.map_err(|error| {
+            let rules = self.service.node.store.rules();
+            let is_known = match self.author(&rules) {
+                Ok(Author::User { name, at }) => rules.recognizes(&name, at),
+                Ok(Author::Operator) => true,
+                Ok(Author::Anyone) | Err(_) => !rules.is_enabled(),
+            };
+            if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
+        })
+    }
+
+    /// Has a password checked that was not yet. Answers the deadline of the request, which begins anew then.
     pub(super) async fn after_password(&self, deadline: Deadline) -> Result<Deadline, Error> {
         if self.shown.as_ref().is_none_or(|shown| shown.login.is_none() || shown.verified.initialized()) {
             return Ok(deadline);
@@ -597,7 +612,7 @@ impl Caller {
         {
             place = Some(self.enter(calls, &author)?);
         }
-        self.service.consensus.wait_for(consistency, deadline).await?;
+        self.catch_up(consistency, deadline).await?;
         // Authentication may have been off as far as this node knew.
         let author = self.ask_until(deadline, request).await?;
         let place = match place {
@@ -633,7 +648,7 @@ impl Caller {
         if consistency != Consistency::Local {
             self.ask_early(deadline, request).await?;
         }
-        self.service.consensus.wait_for(consistency, deadline).await?;
+        self.catch_up(consistency, deadline).await?;
         // Authentication may have been off as far as this node knew.
         self.ask_until(deadline, request).await.map(drop)
     }

@@ -13,6 +13,11 @@ use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::metrics::Figures;
 
+/// All that strangers are told of why a node does not serve. The reasons name members and their addresses.
+pub fn no_leader() -> Error {
+    Error::unavailable("no leader; `kvorum status` tells a user why")
+}
+
 impl Service {
     /// This node's id.
     pub fn node_id(&self) -> NodeId {

@@ -1,19 +1,29 @@
-//! A node as its probes see it: they are told what a client would find out if it called.
+//! A node as its probes see it: they are told what a client would find out if it called. They show no
+//! credentials, and so get no reasons where callers are asked who they are.
 
 use super::figures;
 use crate::command::Alarm;
+use crate::error::Error;
 use crate::etcd_api::Condition;
 use crate::metrics::Figures;
 use crate::service::Service;
+use crate::service::probes::no_leader;
 
 #[tonic::async_trait]
 impl Condition for Service {
     async fn confirmed(&self) -> Result<(), String> {
-        self.ready().await.map_err(|error| error.to_string())
+        self.ready().await.map_err(|error| if self.asks_callers() { no_leader() } else { error }.to_string())
     }
 
     async fn readable(&self) -> Result<(), String> {
-        self.can_read().map_err(|error| error.to_string())
+        let told = |error: Error| {
+            if self.asks_callers() {
+                "the data can't be read; see the node's log".to_owned()
+            } else {
+                error.to_string()
+            }
+        };
+        self.can_read().map_err(told)
     }
 
     fn has_leader(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Strangers at a node that asks who calls: they are told how it does, and nothing of what it holds.
 
+use futures_util::future::join_all;
 use futures_util::stream;
 use serde_json::json;
 use tonic_health::pb::HealthCheckRequest;
@@ -9,7 +10,7 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use super::{channel, fast, guard, log_in};
+use super::{base64, channel, fast, guard, log_in};
 
 /// The figures that tell of keys.
 const CONTENTS: [&str; 4] = ["revision", "compacted_revision", "keys_estimate", "leases"];
@@ -80,4 +81,39 @@ async fn figures_that_are_made_of_keys_are_told_to_those_who_may_read_them() {
             assert_eq!(["\"b/\"", "\"s/\""].map(|prefix| text.contains(prefix)), prefixes, "{path}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_learn_that_there_is_no_leader_and_not_why() {
+    let mut cluster = fast().form(2).await;
+    let callers = guard(&cluster).await.patient();
+    cluster.settle().await;
+    // A follower names the leader that it can't reach.
+    let leader = cluster.leader().await;
+    let left = cluster.other_than(leader);
+    let etcd = cluster.status(left).await.grpc_addr.unwrap();
+    cluster.node(leader).kill();
+
+    let addr = cluster.addr(left);
+    let ask = async |at: &str, path: &str, who: Option<&str>| {
+        let headers: Vec<_> = who.map(|who| ("authorization", who)).into_iter().collect();
+        let answer = callers.http.call("GET", at, path, &headers, "").await;
+        assert_eq!(answer.status, 503, "{path}: {}", answer.text());
+        answer.text()
+    };
+    let (guess, early) = (format!("Basic {}", base64("bob:wrong")), "token.999999");
+    let asked = [
+        ask(addr, "/ready", None),
+        ask(addr, "/ready", Some("bad")),
+        ask(addr, "/v1/kv/b/1", Some(&guess)),
+        ask(addr, "/v1/status", Some(early)),
+        ask(&etcd, "/health", None),
+        ask(&etcd, "/readyz", None),
+    ];
+    let words = "no leader; `kvorum status` tells a user why";
+    for told in join_all(asked).await {
+        assert!(told.contains(words) && !told.contains("node "), "{told}");
+    }
+    let told = ask(addr, "/ready", Some(&callers.nobody)).await;
+    assert!(!told.contains(words), "{told}");
 }
