@@ -35,8 +35,10 @@ pub enum Request<'a> {
     /// The hash of the state is asked for, at any revision. Guesses of any key and value can be tried against
     /// it.
     Measure,
-    /// The whole is looked at: snapshots for etcd, all users and roles.
+    /// The whole is looked at: all users and roles.
     Operate,
+    /// The hash of a password is made, or a snapshot for etcd is handed out with all of them.
+    Passwords,
     /// All that a member has is handed out, with the key by which members know each other. Without
     /// authentication the cluster's secret protects it too.
     BackUp,
@@ -95,6 +97,7 @@ impl<'a> Request<'a> {
             | Self::Role(_)
             | Self::Measure
             | Self::Operate
+            | Self::Passwords
             | Self::BackUp => false,
         }
     }
@@ -125,7 +128,7 @@ impl<'a> Request<'a> {
                 may(Need::Monitoring)?;
                 may(Need::Read(KeyRange::all()))
             }
-            Self::Operate | Self::BackUp | Self::Manage => may(Need::Root),
+            Self::Operate | Self::Passwords | Self::BackUp | Self::Manage => may(Need::Root),
         }
     }
 }

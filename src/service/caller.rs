@@ -48,7 +48,7 @@ use super::probes::no_leader;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
-use crate::command::{Command, NAMED_LEVEL, Txn};
+use crate::command::{Command, NAMED_LEVEL, Txn, Write};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
@@ -402,7 +402,7 @@ impl Caller {
     ///
     /// # Errors
     /// [`Error::Access`] if not. [`Error::Unauthorized`] when it needs the cluster's secret, which
-    /// is all that protects management and backups while authentication is off.
+    /// is all that protects management, backups and users while authentication is off.
     pub(super) fn check(&self, request: Request<'_>) -> Result<Author, Error> {
         let store = &self.service.node.store;
         let rules = store.rules();
@@ -439,6 +439,18 @@ impl Caller {
         if has_secret && matches!(request, Request::Manage | Request::BackUp) {
             return Err(Error::Unauthorized(
                 "this call needs the cluster secret as `Authorization: Bearer SECRET`".to_owned(),
+            ));
+        }
+        // A user who is made now stays when callers are asked. etcd's tools can't show the secret, and so
+        // they may do without it on the node's own machine.
+        let is_of_users =
+            matches!(request, Request::Passwords | Request::Write(Command { write: Write::Access(_), .. }));
+        if has_secret && is_of_users && self.from.is_some_and(|from| !from.to_canonical().is_loopback()) {
+            return Err(Error::Unauthorized(
+                "this call needs the cluster secret while authentication is off, as it changes users or \
+                 tells of their passwords: show it as `Authorization: Bearer SECRET`, or call from the \
+                 node's own machine by loopback"
+                    .to_owned(),
             ));
         }
         // A caller who takes the key away now could speak as a member for good, also once callers are asked.

@@ -38,8 +38,8 @@ use crate::local::LocalNode;
 use crate::members::Members;
 use crate::store::Level;
 use crate::store::rebuilding::remove_old_copy;
+use crate::tasks;
 use crate::watch::WatchHub;
-use crate::{NodeId, tasks};
 
 /// The time between a look that finds something and the one that confirms it.
 const SECOND_LOOK: Duration = Duration::from_secs(3);
@@ -151,7 +151,7 @@ impl Integrity {
         let Some(second) = self.compare().await else { return };
         let verdict = second.verdict(me);
         if std::mem::discriminant(&verdict) == std::mem::discriminant(&first) {
-            self.conclude(me, &second, verdict).await;
+            self.conclude(&second, verdict).await;
         } else {
             tracing::info!(
                 ?first,
@@ -162,7 +162,7 @@ impl Integrity {
     }
 
     /// Acts on a difference that is confirmed.
-    async fn conclude(&self, me: NodeId, found: &Comparison, verdict: Verdict) {
+    async fn conclude(&self, found: &Comparison, verdict: Verdict) {
         let (revision, camps) = (found.revision, found.camps());
         let is_undecided = verdict == Verdict::Split;
         let difference = match verdict {
@@ -260,6 +260,7 @@ fn rests_on_data(request: Request<'_>) -> bool {
         | Request::User(_)
         | Request::Role(_)
         | Request::Operate
+        | Request::Passwords
         | Request::BackUp => true,
         // How the cluster is, and who takes part in it, is said and changed where something is wrong.
         Request::Renew(_) | Request::Greet | Request::Look | Request::Measure | Request::Manage => false,

@@ -353,16 +353,12 @@ impl Client {
         endpoint: &Endpoint,
         limit: Duration,
     ) -> Attempt<T> {
-        let (shown, otherwise) = self.credentials.of(call.field);
+        let (shown, _) = self.credentials.of(call.field);
         let started = Instant::now();
         let attempt = self.attempt_as(shown, call, endpoint, limit).await;
-        match (&attempt, otherwise) {
-            (Attempt::Final(error), Some(_)) if error.is_disbelief() => {
-                let left = limit.saturating_sub(started.elapsed());
-                self.attempt_as(otherwise, call, endpoint, left).await
-            }
-            _ => attempt,
-        }
+        let Attempt::Final(error) = &attempt else { return attempt };
+        let Some(otherwise) = self.credentials.after(call.field, error) else { return attempt };
+        self.attempt_as(Some(otherwise), call, endpoint, limit.saturating_sub(started.elapsed())).await
     }
 
     async fn attempt_as<T: Reception>(

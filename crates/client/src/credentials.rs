@@ -3,13 +3,15 @@
 //! A client may have two kinds: those of a user (a name with a password, or a token) and the
 //! cluster's secret. The secret goes with calls that manage the cluster, and never with those for
 //! keys. Where the cluster and its users are looked after it stands in for a missing user, and is
-//! sent only if the cluster asks who calls: it is an operator's way back in.
+//! sent only if the cluster asks who calls: it is an operator's way back in. It stands in for any user
+//! there if the node asks for the secret itself, as it does before authentication is enabled.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use reqwest::header::HeaderValue;
 
 use crate::Error;
+use crate::error::UNAUTHORIZED;
 
 /// The field of work of a call, which decides what is shown with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +51,14 @@ impl Credentials {
         // The nodes' file has two while one replaces the other.
         let secret = secret.map(|text| text.split_ascii_whitespace().next().unwrap_or(text));
         Ok(Self { user, secret: secret.map(|secret| bearer("cluster secret", secret)).transpose()? })
+    }
+
+    /// The value to send when a node has refused the first one with `error`.
+    pub(crate) fn after(&self, field: Field, error: &Error) -> Option<&HeaderValue> {
+        if field == Field::Oversight && error.code() == UNAUTHORIZED {
+            return self.secret.as_ref();
+        }
+        self.of(field).1.filter(|_| error.is_disbelief())
     }
 
     /// The value to send, and the one to send when the first is not believed.

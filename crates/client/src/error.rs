@@ -136,6 +136,8 @@ impl Error {
 }
 
 const PERMISSION_DENIED: &str = "permission_denied";
+/// The code with which a node asks for the cluster's secret.
+pub(crate) const UNAUTHORIZED: &str = "unauthorized";
 /// The code with which a node tells that its files are damaged where it was to read.
 pub(crate) const DAMAGED: &str = "damaged";
 

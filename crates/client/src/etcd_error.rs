@@ -6,7 +6,7 @@
 use serde::Deserialize;
 use serde_json::Map;
 
-use crate::error::ErrorParts;
+use crate::error::{ErrorParts, UNAUTHORIZED};
 
 /// The body of an error; further fields repeat these.
 #[derive(Debug, Deserialize)]
@@ -87,6 +87,9 @@ const NOT_SERVED: &str = "this node does not know users and roles";
 /// The part of a message by which a call is refused for the sake of others.
 const REFUSED: &str = "; it was not carried out, try again in ";
 
+/// The beginning of a message by which a call is refused for want of the cluster's secret.
+const NEEDS_SECRET: &str = "this call needs the cluster secret";
+
 /// gRPC's numbers.
 const DEADLINE_EXCEEDED: i32 = 4;
 const RESOURCE_EXHAUSTED: i32 = 8;
@@ -103,6 +106,7 @@ pub(crate) fn read(body: &[u8], changes: bool) -> Option<(u16, ErrorParts)> {
     let (status, code, message) = match KNOWN.iter().find(|(known, ..)| *known == said) {
         Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(said)),
         None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
+        None if said.starts_with(NEEDS_SECRET) => (401, UNAUTHORIZED, said),
         None if CALLERS_FAULT.contains(&code) => (400, "invalid_request", said),
         None if code == RESOURCE_EXHAUSTED && said.contains(REFUSED) => (429, "overloaded", said),
         None if code == RESOURCE_EXHAUSTED => (413, "too_large", said),

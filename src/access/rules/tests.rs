@@ -132,6 +132,7 @@ fn each_kind_of_caller_may_what_etcd_allows() {
         (Request::Look, true, None),
         (Request::Measure, true, denied),
         (Request::Operate, true, denied),
+        (Request::Passwords, true, denied),
         (Request::BackUp, true, denied),
         (Request::User("bob"), true, None),
         (Request::User("root"), true, denied),

@@ -186,8 +186,9 @@ impl Maintenance for Services {
     type SnapshotStream = BoxStream<pb::SnapshotResponse>;
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        let export = self.context.caller(&request).etcd_export().await?;
-        Ok(Response::new(snapshot::stream(export)))
+        let caller = self.context.caller(&request);
+        let export = caller.etcd_export().await?;
+        Ok(Response::new(snapshot::stream(export, caller.lasting())))
     }
 
     async fn move_leader(&self, request: Request<pb::MoveLeaderRequest>) -> Reply<pb::MoveLeaderResponse> {

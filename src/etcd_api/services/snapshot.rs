@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic::codegen::BoxStream;
 
 use super::status;
-use crate::service::{EtcdExport, EtcdSnapshot};
+use crate::service::{Caller, EtcdExport, EtcdSnapshot};
 
 /// Bytes of a piece.
 const PIECE_BYTES: u64 = 64 << 10;
@@ -32,15 +32,15 @@ const PIECES_AHEAD: usize = 1;
 /// A piece, or the end of the snapshot.
 type Next = Result<Option<pb::SnapshotResponse>, Status>;
 
-/// Makes the snapshot and streams it.
-pub(super) fn stream(export: EtcdExport) -> BoxStream<pb::SnapshotResponse> {
+/// Makes the snapshot and streams it, if `caller` may still have it then.
+pub(super) fn stream(export: EtcdExport, caller: Caller) -> BoxStream<pb::SnapshotResponse> {
     let (next, receiver) = mpsc::channel(PIECES_AHEAD);
     tokio::spawn(async move {
         let made = tokio::select! {
             made = export.make() => made,
             () = next.closed() => return,
         };
-        let made = match made {
+        let made = match caller.may_export().await.and(made) {
             Ok(made) => made,
             // Nobody receives it if the client is gone.
             Err(error) => return drop(next.send(Err(status::of(&error))).await),

@@ -319,3 +319,47 @@ fn members_are_proven_by_a_secret_or_an_authority_unless_plain_text_is_allowed()
         assert_eq!(security.proves_members(), is_proven, "{secret} {authority} {plain}");
     }
 }
+
+#[test]
+fn users_and_their_hashes_need_the_secret_from_beyond_loopback_while_nobody_is_asked() {
+    let node = Node::start_alone(NOWHERE, |config| {
+        config.security.bcrypt_cost = 4;
+        config.security.cluster_secret = Some(SECRET.to_owned().into());
+    });
+    let at = |node: &Node, addr: &str, token: Option<&str>| {
+        let client = Client { addr: addr.parse().ok(), ..Client::default() };
+        node.replica.service.caller(Credentials { token: token.map(str::to_owned), login: None, client })
+    };
+    assert!(node.run(at(&node, "10.0.0.1:1", None).etcd_export()).is_ok(), "it holds no hash yet");
+    node.run(node.anyone().add_user(ROOT.to_owned(), Some(ROOT.to_owned()))).unwrap();
+    for (number, (addr, token, is_allowed)) in [
+        ("10.0.0.1:1", None, false),
+        ("10.0.0.1:1", Some("wrong"), false),
+        ("[::ffff:10.0.0.1]:1", None, false),
+        ("[2001:db8::1]:1", None, false),
+        ("10.0.0.1:1", Some(SECRET), true),
+        ("127.0.0.9:1", None, true),
+        ("[::1]:1", None, true),
+        ("[::ffff:127.0.0.1]:1", None, true),
+        ("a socket of the machine", None, true),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let caller = at(&node, addr, token);
+        for answer in [
+            node.run(caller.add_user(format!("user-{number}"), None)),
+            node.run(caller.set_password(ROOT.to_owned(), "mine".to_owned())),
+            node.run(caller.change_access(AccessChange::AddRole { name: format!("role-{number}") })),
+            node.run(caller.change_access(AccessChange::Disable)),
+            node.run(caller.may_export()),
+        ] {
+            let is_refused = matches!(answer, Err(Error::Unauthorized(_)));
+            assert_eq!((answer.is_ok(), is_refused), (is_allowed, !is_allowed), "{addr}: {answer:?}");
+        }
+        put(&node, &caller, "k").unwrap();
+    }
+    // Without a secret everybody may, as in etcd.
+    let open = alone();
+    open.run(at(&open, "10.0.0.1:1", None).add_user(ROOT.to_owned(), None)).unwrap();
+}

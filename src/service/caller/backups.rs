@@ -40,10 +40,20 @@ impl Caller {
     /// Takes a place for a snapshot of that node's state.
     ///
     /// # Errors
-    /// [`Error::Overloaded`] when there is none.
+    /// As [`Self::may_export`], and [`Error::Overloaded`] when there is none.
     pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
-        self.ask(Request::Operate).await?;
+        self.may_export().await?;
         self.service.backups.etcd_export()
+    }
+
+    /// Whether a snapshot of that node's state may be handed out. It is asked again once that is made, for it
+    /// may hold a password that was set meanwhile.
+    ///
+    /// # Errors
+    /// When not.
+    pub async fn may_export(&self) -> Result<(), Error> {
+        let has_hashes = self.service.node.store.rules().users().any(|(_, user)| !user.hash.is_empty());
+        self.ask(if has_hashes { Request::Passwords } else { Request::Operate }).await.map(drop)
     }
 }
 

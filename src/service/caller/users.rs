@@ -92,7 +92,7 @@ impl Caller {
     /// As [`Self::change_access`].
     pub async fn add_user(&self, name: String, password: Option<String>) -> Result<(), Error> {
         // Hashing is work, and not for everybody.
-        self.ask(Request::Operate).await?;
+        self.ask(Request::Passwords).await?;
         let no_password = password.is_none();
         let hash = self.service.logins.hash_password(password.unwrap_or_default(), self.address()).await?;
         self.change_access(AccessChange::AddUser { name, hash, no_password }).await
@@ -111,7 +111,7 @@ impl Caller {
     /// # Errors
     /// As [`Self::change_access`].
     pub async fn set_password(&self, name: String, password: String) -> Result<(), Error> {
-        self.ask(Request::Operate).await?;
+        self.ask(Request::Passwords).await?;
         let hash = self.service.logins.hash_password(password, self.address()).await?;
         self.change_access(AccessChange::SetPassword { name, hash }).await
     }

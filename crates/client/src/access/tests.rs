@@ -184,3 +184,21 @@ proptest! {
         prop_assert_eq!(inside, key.starts_with(&prefix));
     }
 }
+
+#[tokio::test]
+async fn the_secret_is_shown_when_a_node_asks_for_it_and_never_for_a_wrong_password() {
+    let needs_secret = "etcdserver: this call needs the cluster secret while authentication is off";
+    let wrong = "etcdserver: authentication failed, invalid user ID or password";
+    for (code, message, has_user, is_done) in
+        [(7, needs_secret, false, true), (7, needs_secret, true, true), (3, wrong, true, false)]
+    {
+        let node = Scripted::start(move |request| match request.header("authorization") {
+            Some("Bearer hush") => Step::reply(200, "{}"),
+            _ => Step::reply(403, json!({ "code": code, "message": message }).to_string()),
+        })
+        .await;
+        let builder = Client::builder().endpoints([node.addr()]).cluster_secret("hush");
+        let client = if has_user { builder.user("bob", "p") } else { builder }.build().unwrap();
+        assert_eq!(client.user_add("eve", Some("p")).await.is_ok(), is_done, "{message}");
+    }
+}
