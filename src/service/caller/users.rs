@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Caller;
-use crate::access::{AccessChange, Request, Right, Rules};
+use crate::access::{AccessChange, Author, Request, Right, Rules};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
@@ -72,17 +72,25 @@ impl Caller {
         Ok((rules.roles_behind(name, right, keys)?, rules.user(name)?.has_password()))
     }
 
-    /// Changes users or roles.
+    /// Changes users or roles, and says in the node's log who did, and from where.
     ///
     /// # Errors
     /// [`Error::Access`] when it is not allowed or can't be, and as [`Self::write`].
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         let described = format!("{change:?}");
         let command = Command::of(Write::Access(change));
-        self.begin_write(&command).await?;
+        let by = match self.begin_write(&command).await? {
+            Author::User { name, at: _ } => format!("user {name:?}"),
+            Author::Operator => "an operator".to_owned(),
+            Author::Anyone => "anybody".to_owned(),
+        };
+        let from =
+            self.from.map_or_else(|| "this machine".to_owned(), |from| from.to_canonical().to_string());
+        // Before it too: the change is made also if its caller goes away, and then nothing is told after it.
+        tracing::info!(change = described, by, from, "a change of users and roles is asked for");
         self.service.share_members_key(self.patience()).await?;
         self.write(command).await?;
-        tracing::info!(change = described, "users and roles were changed through this node");
+        tracing::info!(change = described, by, from, "users and roles were changed through this node");
         Ok(())
     }
 
