@@ -187,11 +187,6 @@ impl ClientArgs {
         (asks_nodes.then_some(self), self.output.form)
     }
 
-    /// Whether the caller has a certificate, by which it may log in.
-    pub(crate) fn shows_certificate(&self) -> bool {
-        self.connection.tls.has_certificate()
-    }
-
     /// A client for the endpoints, with the usual time limit.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.client_within(kvorum_client::DEFAULT_TIMEOUT)
@@ -204,7 +199,16 @@ impl ClientArgs {
 
     /// A client whose time limit is `default` unless the user set one.
     pub(crate) fn client_within(&self, default: Duration) -> Result<Client, Failure> {
-        let ConnectionArgs { endpoints, tls, login, secret, .. } = &self.connection;
+        Ok(self.connection.login.show(self.builder(default)?)?.build()?)
+    }
+
+    /// A client of the user `name`, whichever user or token was given.
+    pub(crate) fn client_of(&self, name: &str, password: &str) -> Result<Client, Failure> {
+        Ok(self.builder(kvorum_client::DEFAULT_TIMEOUT)?.user(name, password).build()?)
+    }
+
+    fn builder(&self, default: Duration) -> Result<kvorum_client::Builder, Failure> {
+        let ConnectionArgs { endpoints, tls, secret, .. } = &self.connection;
         let mut builder = Client::builder()
             .endpoints(endpoints)
             .timeout(self.timeout_or(default))
@@ -215,7 +219,7 @@ impl ClientArgs {
         if let Some(tls) = tls.tls().map_err(Failure::usage)? {
             builder = builder.tls(tls);
         }
-        Ok(login.show(builder)?.build()?)
+        Ok(builder)
     }
 }
 

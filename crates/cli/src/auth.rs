@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::{Subcommand, ValueEnum};
-use kvorum_client::{Error, Range, Right};
+use clap::{Args, Subcommand, ValueEnum};
+use kvorum_client::{Client, Range, Right};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
@@ -27,8 +27,9 @@ const ENABLE_HELP: &str = help!(
     "  kvorum auth enable
   kvorum auth enable --new-password-file ./root-password
 
-If there is no user root yet, it is added with the password that is given or asked for.
-It may do everything. Programs without a user are refused from then on."
+The user root, who may do everything, gets the password that is given or asked for, also
+if it was there before. If other users have the role root, they are shown and you are asked.
+Programs without a user are refused from then on."
 );
 const DISABLE_HELP: &str = help!(
     "  kvorum auth disable --user root
@@ -52,7 +53,7 @@ pub enum AuthAction {
     #[command(after_help = ENABLE_HELP)]
     Enable {
         #[command(flatten)]
-        new_password: NewPasswordArgs,
+        options: EnableArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -87,6 +88,19 @@ pub enum AuthAction {
     },
 }
 
+/// The options of `auth enable`.
+#[derive(Debug, Args)]
+pub struct EnableArgs {
+    #[command(flatten)]
+    new_password: NewPasswordArgs,
+    /// Do not ask whether other users with the role root are to keep it
+    #[arg(long)]
+    yes: bool,
+    /// Go on although nodes have neither a cluster secret nor certificates to know each other by
+    #[arg(long)]
+    allow_unproven_members: bool,
+}
+
 /// Half of what may be done with keys.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum RightArg {
@@ -109,7 +123,7 @@ impl AuthAction {
 
 pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
-        AuthAction::Enable { new_password, client } => enable(&new_password, &client, io).await,
+        AuthAction::Enable { options, client } => enable(&options, &client, io).await,
         AuthAction::Disable { client } => {
             client.client()?.auth_disable().await?;
             let text = "authentication is disabled: everybody may do everything";
@@ -141,50 +155,117 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
 
 /// Enables authentication when there is somebody who can disable it again.
 ///
-/// Each step is left out if it was done already, so that the command can be repeated.
-async fn enable(new_password: &NewPasswordArgs, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+/// Anybody may have made users until now, so none of those with the role `root` is taken on trust. Nothing is
+/// changed before all questions are answered, and the command can be repeated.
+async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client()?;
     if client.auth_status().await?.enabled {
-        if new_password.is_given() {
+        if options.new_password.is_given() {
             let message = "authentication is enabled already, and the password of root stays as it is";
             return Err(Failure::failed("auth_enabled", message)
                 .hint("set another one with `kvorum user passwd root`"));
         }
         return io.done("authentication is enabled already", &json!({ "enabled": true }));
     }
-    let roles = match client.user_roles(ROOT).await {
-        Ok(roles) => {
-            let found = client.auth_can(ROOT, Right::Read, &Range::All).await;
-            let has_password = found.map_or(true, |root| root.has_password);
-            if has_password || args.shows_certificate() && !new_password.is_given() {
-                if new_password.is_given() {
-                    client.user_set_password(ROOT, &new_password.read(ROOT, io)?).await?;
-                }
-                roles
-            } else {
-                // A user who was added without a password never gets one.
-                let password = new_password.read(ROOT, io)?;
-                client.user_delete(ROOT).await?;
-                client.user_add(ROOT, Some(&password)).await?;
-                Vec::new()
-            }
-        }
-        Err(Error::Api { code, .. }) if code == "user_not_found" => {
-            client.user_add(ROOT, Some(&new_password.read(ROOT, io)?)).await?;
-            Vec::new()
-        }
-        Err(error) => return Err(error.into()),
-    };
-    if !roles.iter().any(|role| role == ROOT) {
-        client.user_grant(ROOT, ROOT).await?;
+    if !options.allow_unproven_members {
+        refuse_unproven_members(&client).await?;
     }
+    let users = client.users().await?;
+    let others = other_administrators(&client, &users).await?;
+    if !others.is_empty() && !options.yes {
+        confirm(&others, io)?;
+    }
+    let password = options.new_password.read(ROOT, io)?;
+    if !users.iter().any(|user| user == ROOT) {
+        client.user_add(ROOT, Some(&password)).await?;
+    } else if client.auth_can(ROOT, Right::Read, &Range::All).await?.has_password {
+        client.user_set_password(ROOT, &password).await?;
+    } else {
+        // A user who was added without a password never gets one.
+        client.user_delete(ROOT).await?;
+        client.user_add(ROOT, Some(&password)).await?;
+    }
+    client.user_grant(ROOT, ROOT).await?;
     client.auth_enable().await?;
-    let text = "authentication is enabled: every caller has to say who it is. Go on as root:
+    look_again(&args.client_of(ROOT, &password)?, &others).await?;
+    let administrators: Vec<_> = [ROOT.to_owned()].into_iter().chain(others).collect();
+    let text = format!(
+        "authentication is enabled: every caller has to say who it is. Users with the role root: {}.
+Go on as root:
 
   export KVORUM_USER=root
   kvorum role add NAME; kvorum role grant NAME readwrite PREFIX --prefix
-  kvorum user add NAME; kvorum user grant NAME ROLE";
-    io.done(text, &json!({ "enabled": true }))
+  kvorum user add NAME; kvorum user grant NAME ROLE",
+        listed(&administrators)
+    );
+    io.done(&text, &json!({ "enabled": true, "administrators": administrators }))
+}
+
+/// Refuses a cluster in which a stranger could pass for a member, and so for any user. A member that does not
+/// answer needs no look: it can't come back without the proof that the others demand.
+async fn refuse_unproven_members(client: &Client) -> Result<(), Failure> {
+    let statuses = client.members().await?.members.into_iter().filter_map(|member| member.status);
+    let open: Vec<_> = statuses.filter(|node| !node.members_are_proven).map(|node| node.node_id).collect();
+    if open.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "nodes {open:?} can't tell members from strangers, who could so get all data; nothing was changed"
+    );
+    Err(Failure::failed("unproven_members", message).hint(
+        "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and end any \
+         change-over to them; or add --allow-unproven-members if no stranger reaches them",
+    ))
+}
+
+/// Those of `users` who have the role `root`, but for the user `root`.
+async fn other_administrators(client: &Client, users: &[String]) -> Result<Vec<String>, Failure> {
+    let mut found = Vec::new();
+    for user in users.iter().filter(|user| *user != ROOT) {
+        if client.user_roles(user).await?.iter().any(|role| role == ROOT) {
+            found.push(user.clone());
+        }
+    }
+    Ok(found)
+}
+
+/// Names in quotes, in which no character that a stranger has chosen can steer the terminal.
+fn listed(names: &[String]) -> String {
+    names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
+}
+
+/// Asks whether `others` are to keep the role `root`.
+fn confirm(others: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
+    let told =
+        format!("besides root, these users have the role root and may do everything: {}", listed(others));
+    let exit = match io.terminal.confirm(&format!("{told}\nAre they all yours? [y/N] "))? {
+        Some(true) => return Ok(()),
+        Some(false) => Exit::Failed,
+        None => Exit::Usage,
+    };
+    Err(Failure::new(exit, "other_administrators", format!("nothing was changed; {told}"))
+        .hint("remove strangers with `kvorum user delete NAME`, or add --yes if they are all yours"))
+}
+
+/// Makes sure that nobody has taken root's password or role between the first look and the enabling.
+async fn look_again(root: &Client, known: &[String]) -> Result<(), Failure> {
+    let unsure = |failure: Failure| {
+        failure.after("authentication is enabled, but root could not look at the users").hint(
+            "look at `kvorum user list` and set root's password anew, with --token-file DATA/operator-token",
+        )
+    };
+    let users = root.users().await.map_err(|error| unsure(error.into()))?;
+    let mut new = other_administrators(root, &users).await.map_err(unsure)?;
+    new.retain(|user| !known.contains(user));
+    if new.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "authentication is enabled, but these users have got the role root meanwhile: {}",
+        listed(&new)
+    );
+    Err(Failure::failed("other_administrators", message)
+        .hint("remove strangers at once with `kvorum user delete NAME --user root`"))
 }
 
 #[cfg(test)]

@@ -48,11 +48,6 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether a certificate is shown to nodes that want one.
-    pub fn has_certificate(&self) -> bool {
-        self.certificate.as_ref().is_some_and(|file| !file.is_empty())
-    }
-
     /// The way in which the options ask for TLS; `None` if they don't.
     ///
     /// # Errors

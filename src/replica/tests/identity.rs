@@ -306,17 +306,23 @@ fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
 }
 
 #[test]
-fn members_are_proven_by_a_secret_or_an_authority_unless_plain_text_is_allowed() {
+fn members_are_proven_by_a_secret_or_an_authority_unless_that_is_optional() {
     let node = alone();
     assert!(!node.run(node.anyone().status()).unwrap().members_are_proven);
-    for (secret, authority, plain, is_proven) in
-        [(true, false, false, true), (false, true, false, true), (true, true, true, false)]
-    {
+    // The secret and the authority, each absent, optional or demanded.
+    for (secret, authority, is_proven) in [
+        (Some(true), None, true),
+        (None, Some(true), true),
+        (Some(true), Some(false), true),
+        (Some(false), Some(true), true),
+        (Some(false), Some(false), false),
+    ] {
         let mut security = node.replica.service.node.config.security.clone();
-        security.cluster_secret = secret.then(|| SECRET.to_owned().into());
-        security.tls.peers.trusted_ca_file = authority.then(|| "ca.crt".into());
-        security.tls.peers.allows_plaintext = plain;
-        assert_eq!(security.proves_members(), is_proven, "{secret} {authority} {plain}");
+        security.cluster_secret = secret.map(|_| SECRET.to_owned().into());
+        security.cluster_secret_optional = secret == Some(false);
+        security.tls.peers.trusted_ca_file = authority.map(|_| "ca.crt".into());
+        security.tls.peers.allows_plaintext = authority == Some(false);
+        assert_eq!(security.proves_members(), is_proven, "{secret:?} {authority:?}");
     }
 }
 

@@ -78,6 +78,7 @@ impl Caller {
     /// [`Error::Access`] when it is not allowed or can't be, and as [`Self::write`].
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         let described = format!("{change:?}");
+        let is_enabling = change == AccessChange::Enable;
         let command = Command::of(Write::Access(change));
         let by = match self.begin_write(&command).await? {
             Author::User { name, at: _ } => format!("user {name:?}"),
@@ -91,6 +92,14 @@ impl Caller {
         self.service.share_members_key(self.patience()).await?;
         self.write(command).await?;
         tracing::info!(change = described, by, from, "users and roles were changed through this node");
+        // etcd's tools have no way to be asked first, as `kvorum auth enable` does.
+        if is_enabling && !self.service.node.config.security.proves_members() {
+            tracing::warn!(
+                "authentication is enabled, but nodes can't tell members from strangers, who could so get \
+                 all data; start all nodes with the same --cluster-secret-file, or with \
+                 --peer-trusted-ca-file, and end any change-over to them"
+            );
+        }
         Ok(())
     }
 

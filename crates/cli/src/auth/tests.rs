@@ -1,84 +1,119 @@
 //! `auth` as an administrator sees it, against a scripted node.
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_scripted::{Request, Scripted, Step};
+use serde_json::{Value, json};
 
 use crate::failure::Exit;
 use crate::testing::Captured;
 
 const DISABLED: &str = r#"{"authRevision":"1"}"#;
 
-/// Runs `auth enable` against a node where the user root answers so.
-async fn enable(root: Step, line: &[&str], typed: &[&'static str]) -> (Exit, Captured, Vec<String>) {
-    enable_with(root, "{\"allowed\":false}", line, typed).await
+/// A cluster before `auth enable`.
+#[derive(Clone, Copy, Default)]
+struct Cluster {
+    /// All users but `bob` have the role root.
+    users: &'static [&'static str],
+    /// The users once `root` asks with its password, if they are others then.
+    users_later: Option<&'static [&'static str]>,
+    root_has_no_password: bool,
+    has_an_open_member: bool,
 }
 
-/// The same, if it is told so that the user root may read.
-async fn enable_with(
-    root: Step,
-    may: &'static str,
-    line: &[&str],
-    typed: &[&'static str],
-) -> (Exit, Captured, Vec<String>) {
-    let node = Scripted::start(move |request| match request.target.as_str() {
-        target if target.starts_with("/v1/auth/can") => Step::reply(200, may),
-        "/v3/auth/status" => Step::reply(200, DISABLED),
-        "/v3/auth/user/get" => root.clone(),
-        _ => Step::reply(200, "{}"),
-    })
-    .await;
-    let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
-    let exit = captured.run(&node, &[&["auth", "enable"], line].concat()).await;
-    let changes = node.requests().into_iter().skip(2).filter(|request| !request.target.starts_with("/v1/"));
-    let sent = changes.map(|request| {
-        let path = request.target.strip_prefix("/v3/auth/").unwrap();
-        format!("{path} {}", String::from_utf8(request.body).unwrap())
-    });
-    (exit, captured, sent.collect())
+impl Cluster {
+    fn answer(self, request: &Request) -> Value {
+        let member = |id: u64, is_proven: bool| {
+            let status = json!({ "node_id": id, "version": "0.1.0", "addr": "a", "role": "follower",
+                "term": 1, "revision": 1, "members_are_proven": is_proven });
+            json!({ "id": id, "addr": "a", "role": "voter", "status": status })
+        };
+        match request.target.as_str() {
+            "/v1/members" => json!({ "members": [member(1, true), member(2, !self.has_an_open_member)] }),
+            "/v3/auth/user/list" => {
+                let is_root = request.header("authorization") == Some("Basic cm9vdDpw");
+                json!({ "users": self.users_later.filter(|_| is_root).unwrap_or(self.users) })
+            }
+            "/v3/auth/user/get" if request.body != br#"{"name":"bob"}"# => json!({ "roles": ["root"] }),
+            target if target.starts_with("/v1/auth/can") => {
+                json!({ "allowed": true, "has_password": !self.root_has_no_password })
+            }
+            _ => json!({}),
+        }
+    }
+
+    /// Runs `auth enable`; gives the changes that it has sent, too.
+    async fn enable(self, line: &[&str], typed: &[&'static str]) -> (Exit, Captured, Vec<String>) {
+        let node = Scripted::start(move |request| Step::reply(200, self.answer(request).to_string())).await;
+        let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
+        let exit = captured.run(&node, &[&["auth", "enable"], line].concat()).await;
+        let sent = node.requests().into_iter().filter_map(|request| {
+            let path = request.target.strip_prefix("/v3/auth/")?;
+            let is_change = !["status", "user/list", "user/get"].contains(&path);
+            is_change.then(|| format!("{path} {}", String::from_utf8_lossy(&request.body)))
+        });
+        (exit, captured, sent.collect())
+    }
 }
 
-fn missing() -> Step {
-    let message = "etcdserver: user name not found";
-    Step::reply(400, serde_json::json!({ "error": message, "code": 9, "message": message }).to_string())
-}
-
+const GIVEN: [&str; 2] = ["--new-password", "p"];
 const ADD: &str = r#"user/add {"name":"root","password":"p"}"#;
 const GRANT: &str = r#"user/grant {"role":"root","user":"root"}"#;
 const ENABLE: &str = "enable {}";
 
 #[tokio::test]
 async fn enable_makes_the_first_administrator() {
-    let (exit, captured, sent) = enable(missing(), &[], &["p", "p"]).await;
+    let cluster = Cluster { users: &["bob"], ..Cluster::default() };
+    let (exit, captured, sent) = cluster.enable(&[], &["p", "p"]).await;
     assert_eq!((exit, sent), (Exit::Done, [ADD, GRANT, ENABLE].map(str::to_owned).to_vec()));
     assert!(captured.out().contains("export KVORUM_USER=root"), "{}", captured.out());
-    let (_, captured, sent) = enable(missing(), &["--new-password", "p", "--json"], &[]).await;
-    assert_eq!((captured.out(), sent.len()), ("{\"enabled\":true}\n", 3));
+    let (_, captured, sent) = cluster.enable(&["--new-password", "p", "--json"], &[]).await;
+    let told: Value = serde_json::from_str(captured.out()).unwrap();
+    assert_eq!((told, sent.len()), (json!({ "enabled": true, "administrators": ["root"] }), 3));
 }
 
 #[tokio::test]
-async fn enable_goes_on_where_it_stopped() {
-    let root = |roles: &str| Step::reply(200, roles);
-    let (_, _, sent) = enable(root("{}"), &[], &[]).await;
-    assert_eq!(sent, [GRANT, ENABLE]);
-    let (_, _, sent) = enable(root(r#"{"roles":["root"]}"#), &["--new-password", "p"], &[]).await;
-    assert_eq!(sent, [r#"user/changepw {"name":"root","password":"p"}"#, ENABLE]);
+async fn root_always_gets_a_new_password_and_nothing_is_changed_without_one() {
+    let there = Cluster { users: &["root"], ..Cluster::default() };
+    for (cluster, changes) in [
+        (Cluster::default(), &[ADD][..]),
+        (there, &[r#"user/changepw {"name":"root","password":"p"}"#]),
+        (Cluster { root_has_no_password: true, ..there }, &[r#"user/delete {"name":"root"}"#, ADD]),
+    ] {
+        let (exit, _, sent) = cluster.enable(&GIVEN, &[]).await;
+        assert_eq!(exit, Exit::Done);
+        assert_eq!(sent, [changes, &[GRANT, ENABLE]].concat());
+        let (exit, captured, sent) = cluster.enable(&[], &[]).await;
+        assert_eq!((exit, sent.len()), (Exit::Usage, 0));
+        assert!(captured.err().contains("--new-password-file"), "{}", captured.err());
+    }
 }
 
 #[tokio::test]
-async fn a_root_who_could_not_log_in_is_added_anew() {
-    let roles = || Step::reply(200, r#"{"roles":["root"]}"#);
-    let no_password = r#"{"allowed":true,"roles":["root"],"has_password":false}"#;
-    let (exit, _, sent) = enable_with(roles(), no_password, &["--new-password", "p"], &[]).await;
-    let anew = [r#"user/delete {"name":"root"}"#, ADD, GRANT, ENABLE];
-    assert_eq!((exit, sent), (Exit::Done, anew.map(str::to_owned).to_vec()));
-    let (exit, _, sent) = enable_with(roles(), no_password, &[], &[]).await;
-    assert_eq!((exit, sent.len()), (Exit::Usage, 0), "there is nobody to ask for a password");
+async fn others_with_the_role_root_are_shown_and_asked_about() {
+    let cluster = Cluster { users: &["bob", "mallory"], ..Cluster::default() };
+    for (option, typed, expected, changes) in [
+        (&[][..], &[][..], Exit::Usage, 0),
+        (&[], &["n"], Exit::Failed, 0),
+        (&[], &["y"], Exit::Done, 3),
+        (&["--yes"], &[], Exit::Done, 3),
+    ] {
+        let (exit, captured, sent) = cluster.enable(&[&GIVEN, option].concat(), typed).await;
+        assert_eq!((exit, sent.len()), (expected, changes), "{option:?} {typed:?}");
+        let told = [captured.out(), captured.err()].concat();
+        assert!(told.contains("mallory") && !told.contains("bob"), "{told}");
+    }
+    let late = Cluster { users_later: Some(&["mallory", "root"]), ..Cluster::default() };
+    let (exit, captured, _) = late.enable(&GIVEN, &[]).await;
+    assert!(exit == Exit::Failed && captured.err().contains("meanwhile: \"mallory\""), "{}", captured.err());
 }
 
 #[tokio::test]
-async fn nobody_is_locked_out_for_want_of_a_password() {
-    let (exit, captured, sent) = enable(missing(), &[], &[]).await;
-    assert_eq!((exit, sent.len()), (Exit::Usage, 0));
-    assert!(captured.err().contains("--new-password-file"), "{}", captured.err());
+async fn enable_needs_an_option_where_any_member_could_not_know_the_others() {
+    let cluster = Cluster { has_an_open_member: true, ..Cluster::default() };
+    let (exit, captured, sent) = cluster.enable(&GIVEN, &[]).await;
+    assert_eq!((exit, sent.len()), (Exit::Failed, 0));
+    assert!(captured.err().contains("nodes [2] can't tell"), "{}", captured.err());
+    let (exit, _, sent) = cluster.enable(&["--new-password", "p", "--allow-unproven-members"], &[]).await;
+    assert_eq!((exit, sent.len()), (Exit::Done, 3));
 }
 
 #[tokio::test]
