@@ -4,7 +4,12 @@
 //! PKCS #8, and public keys into the bits that a certificate has of them.
 
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey};
+use pkcs8::der::Encode as _;
+use pkcs8::der::asn1::OctetStringRef;
+use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfoRef};
+use sec1::EcPrivateKey;
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo, X509Certificate};
+use x509_parser::public_key::RSAPublicKey;
 
 use crate::options::OptionsError;
 use crate::provider;
@@ -65,8 +70,7 @@ impl Keys {
 /// Whether these can be the bits of a public key for `algorithm`.
 fn is_public(algorithm: Algorithm, bits: &[u8]) -> bool {
     match algorithm.family() {
-        // A sequence of DER.
-        AlgorithmFamily::Rsa => bits.first() == Some(&0x30),
+        AlgorithmFamily::Rsa => RSAPublicKey::from_der(bits).is_ok(),
         // A point that is not compressed, with two coordinates.
         AlgorithmFamily::Ec => {
             let coordinate = if algorithm == Algorithm::ES384 { 48 } else { 32 };
@@ -117,30 +121,10 @@ fn private_der(family: AlgorithmFamily, file: &[u8]) -> Result<Vec<u8>, OptionsE
     })
 }
 
-/// The identifier of keys of elliptic curves, and those of the curves, as DER writes them.
-const EC_KEY: &[u8] = &[0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
-const CURVES: [&[u8]; 2] = [
-    &[0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07],
-    &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22],
-];
-
 /// Wraps a key as `openssl ecparam` writes it, which names its curve inside, into PKCS #8, which
 /// names it outside.
 fn in_pkcs8(key: &[u8]) -> Option<Vec<u8>> {
-    let curve = CURVES.into_iter().find(|curve| key.windows(curve.len()).any(|part| part == *curve))?;
-    let algorithm = der(0x30, &[EC_KEY, curve].concat());
-    Some(der(0x30, &[&[0x02, 0x01, 0x00], algorithm.as_slice(), &der(0x04, key)].concat()))
-}
-
-/// A value of DER.
-fn der(tag: u8, value: &[u8]) -> Vec<u8> {
-    let length = value.len().to_be_bytes();
-    let length: Vec<u8> = length.into_iter().skip_while(|byte| *byte == 0).collect();
-    let mut out = vec![tag];
-    if value.len() >= 0x80 {
-        out.push(0x80 | length.len() as u8);
-    }
-    out.extend(if length.is_empty() { vec![0] } else { length });
-    out.extend_from_slice(value);
-    out
+    let curve = EcPrivateKey::try_from(key).ok()?.parameters?.named_curve()?;
+    let algorithm = AlgorithmIdentifierRef { oid: sec1::ALGORITHM_OID, parameters: Some((&curve).into()) };
+    PrivateKeyInfoRef::new(algorithm, OctetStringRef::new(key).ok()?).to_der().ok()
 }

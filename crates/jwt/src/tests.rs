@@ -11,6 +11,9 @@ use super::*;
 const RSA: &str = include_str!("../tests/rsa.pem");
 /// A token that OpenSSL signed with it: for `bob` at revision 7, until the year 3000.
 const TOKEN: &str = include_str!("../tests/token.txt");
+/// Keys of the two curves as `openssl ecparam -genkey` writes them, each with its public half behind it.
+const CURVES: [(&str, &str); 2] =
+    [("ES256", include_str!("../tests/p256.pem")), ("ES384", include_str!("../tests/p384.pem"))];
 
 struct Folder(tempfile::TempDir);
 
@@ -103,6 +106,26 @@ fn a_node_with_the_public_key_alone_knows_tokens_and_signs_none() {
     assert_eq!(verifier.verify(&token).unwrap().username, "bob");
     let refusal = verifier.sign("bob", 1).unwrap_err().to_string();
     assert!(refusal.starts_with("auth: token signing attempted with verify-only key"), "{refusal}");
+}
+
+#[test]
+fn a_key_that_names_its_curve_inside_signs_for_that_curve_alone() {
+    let folder = Folder::new();
+    for (method, key) in CURVES {
+        let token = jwt(&folder.options(method, key)).sign("bob", 1).unwrap();
+        let public = format!("jwt,pub-key={},sign-method={method}", folder.file(method, key).display());
+        assert_eq!(jwt(&public).verify(&token).unwrap().username, "bob");
+    }
+    let [(_, short), (long, _)] = CURVES;
+    assert!(refusal(&folder.options(long, short)).contains("it is none for ES384"));
+}
+
+#[test]
+fn a_public_key_that_is_cut_off_is_refused_at_the_start() {
+    let folder = Folder::new();
+    let cut = folder.file("cut", &pem::encode(&pem::Pem::new("RSA PUBLIC KEY", [0x30, 0x82, 0x01])));
+    let refusal = refusal(&format!("jwt,pub-key={},sign-method=RS256", cut.display()));
+    assert!(refusal.contains("it is none for RS256"), "{refusal}");
 }
 
 #[test]
