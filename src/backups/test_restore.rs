@@ -115,6 +115,11 @@ impl Tester {
     async fn test(&self) -> Result<bool, ArchiveError> {
         let archive = self.trial.site.open(true).await?;
         let Some(newest) = archive.bases().await?.pop() else { return Ok(false) };
+        // Nodes get a key one after the other, and the first sealed copy comes with a leader that has it.
+        let is_unsealed = matches!(archive.check_seal(&newest).await, Err(ArchiveError::Unsealed { .. }));
+        if is_unsealed && archive.own_bases().await?.is_empty() {
+            return Ok(false);
+        }
         let begun_ms = unix_ms();
         let mut check = Check {
             node_id: self.node,

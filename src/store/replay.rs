@@ -154,15 +154,16 @@ pub async fn keys_changed_since(
     .await
 }
 
-/// The end of an archive, if it has begun. If its last segment is damaged, or sealed with another key, it is
+/// The end of an archive, if it has begun. If its last segment is damaged, or not sealed with the key, it is
 /// the place up to which the others lead, with the reason: all before it can be restored as ever.
 ///
 /// # Errors
 /// When the target can't be read.
 pub async fn end_of(archive: &Archive) -> Result<(Option<Position>, Option<String>), ArchiveError> {
-    use ArchiveError::{Damaged, Missing, Sealed};
     let fault = match archive.end().await {
-        Err(error @ (Damaged { .. } | Missing { .. } | Sealed { .. })) => error.to_string(),
+        Err(error) if error.is_of_one_object() || matches!(error, ArchiveError::Sealed { .. }) => {
+            error.to_string()
+        }
         end => return Ok((end?.map(|end| end.position), None)),
     };
     let Some(base) = archive.bases().await?.pop() else { return Ok((None, Some(fault))) };

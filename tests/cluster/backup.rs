@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::cli::Cli;
 use crate::support::cluster::Builder;
+use crate::support::eventually;
 use crate::support::load::{Acknowledged, Load, noise};
 
 /// Compares a backup with writes, each of which has made a key of its own.
@@ -75,4 +76,48 @@ async fn a_node_that_is_killed_while_it_sends_keeps_nothing_of_the_backup() {
     assert_eq!(copies(), 1, "nobody was left to remove it");
     cluster.node(1).start().await;
     assert_eq!(copies(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_begins_a_sealed_archive_and_nothing_without_its_seal_is_restored_unasked() {
+    let folder = tempfile::tempdir().unwrap();
+    let [target, key] = ["archive", "key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned());
+    fs::write(&key, "7".repeat(64)).unwrap();
+    let builder = Builder::new().options(|options| {
+        (options.backup_to, options.backup_interval_seconds) = (Some(target.clone()), Some(1));
+    });
+    let mut cluster = builder.form(1).await;
+    let cli = Cli::of(&cluster);
+    let restore = ["restore", "--dry-run", "--from", &target];
+    let with_key = [&restore[..], &["--key-file", &key]].concat();
+    let comes_back = async |words: &[&str], keys: &str| {
+        eventually("the archive has everything", async || {
+            let output = cli.output(words, b"").await;
+            let has_all = String::from_utf8_lossy(&output.stdout).contains(keys);
+            if has_all { Ok(()) } else { Err(format!("{output:?}")) }
+        })
+        .await;
+    };
+    cluster.put(1, "a", "1").await.ok();
+    comes_back(&restore, ", 1 key").await;
+
+    // Anybody could have written this archive.
+    let history = ["history", "a", "--archive", &target];
+    for reader in [&restore[..], &history, &["backup", "status", "--from", &target]] {
+        let words = [reader, &["--key-file", &key]].concat();
+        let refused = cli.output(&words, b"").await;
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(!refused.status.success() && said.contains("is not sealed"), "{words:?}: {refused:?}");
+        assert_ne!(
+            cli.code(&[&words[..], &["--unsealed-until", "2020-01-01 12:00"]].concat()).await,
+            Some(0)
+        );
+        cli.ok(&[&words[..], &["--unsealed-until", "2200-01-01 12:00"]].concat()).await;
+    }
+
+    cluster.node(1).terminate().await;
+    cluster.node(1).options_mut().backup_key_file = Some(key.clone().into());
+    cluster.node(1).start().await;
+    cluster.put(1, "b", "2").await.ok();
+    comes_back(&with_key, ", 2 keys").await;
 }

@@ -52,12 +52,39 @@ impl Archive {
         &self.cluster_id
     }
 
-    /// The bases, the oldest first.
+    /// The bases, the oldest first, by their names alone.
     ///
     /// # Errors
     /// When the target can't be read.
     pub async fn bases(&self) -> Result<Vec<Stored>, ArchiveError> {
         in_order(self.objects.list(&self.folder("base"), None)).await
+    }
+
+    /// The same without those that don't bear this archive's seal, if there is a key.
+    ///
+    /// # Errors
+    /// When the target can't be read.
+    pub async fn own_bases(&self) -> Result<Vec<Stored>, ArchiveError> {
+        let mut own = Vec::new();
+        for base in self.bases().await? {
+            match self.check_seal(&base).await {
+                Ok(()) => own.push(base),
+                Err(error @ ArchiveError::Store { .. }) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(own)
+    }
+
+    /// Opens the begin of a base if there is a key, for anybody may have made up a name.
+    ///
+    /// # Errors
+    /// As for [`Archive::read_segment`].
+    pub async fn check_seal(&self, base: &Stored) -> Result<(), ArchiveError> {
+        if self.objects.has_key() {
+            self.read_base(&base.begin).await?.next().await?;
+        }
+        Ok(())
     }
 
     /// The segments that begin at `from` or later and follow each other, the oldest first. A busy cluster
@@ -88,7 +115,7 @@ impl Archive {
     ///
     /// # Errors
     /// `Missing` if there is none, `Damaged` if it is not as it was written, `Sealed` if it needs another
-    /// key, and `Store` when the target can't be read.
+    /// key, `Unsealed` if it lacks its seal, and `Store` when the target can't be read.
     pub async fn read_segment(&self, segment: &Stored) -> Result<Segment, ArchiveError> {
         Ok(self.fetch_segment(segment).await?.unpack().await?.0)
     }
@@ -107,11 +134,12 @@ impl Archive {
     /// base. `None` if there is no base.
     ///
     /// # Errors
-    /// As for [`Archive::read_segment`]. When the last segment is damaged, nothing can follow it: a new base
-    /// begins a new chain.
+    /// As for [`Archive::read_segment`]. When the last segment is damaged, or it or its base lacks the seal,
+    /// nothing can follow it: a new base begins a new chain.
     pub async fn end(&self) -> Result<Option<End>, ArchiveError> {
         let mut bases = self.bases().await?;
         let Some(base) = bases.pop() else { return Ok(None) };
+        self.check_seal(&base).await?;
         if let Some(last) = self.segments(&base.begin).await?.pop() {
             let front = self.front(&last).await?;
             return Ok(Some(End { position: front.header.end, sum: front.sum }));
@@ -132,8 +160,8 @@ impl Archive {
     async fn sum_at(&self, segment: &Stored, end: &Position) -> Result<String, ArchiveError> {
         match self.front(segment).await {
             Ok(front) if front.header.end == *end => Ok(front.sum),
-            Ok(_) | Err(ArchiveError::Damaged { .. } | ArchiveError::Missing { .. }) => Ok(String::new()),
-            Err(error) => Err(error),
+            Err(error) if !error.is_of_one_object() => Err(error),
+            Ok(_) | Err(_) => Ok(String::new()),
         }
     }
 

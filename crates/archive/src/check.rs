@@ -76,13 +76,12 @@ impl Archive {
         let last = self.checks().await?.into_iter().rfind(|(id, _)| id.day == day);
         let mut id = CheckId { day, attempt: 1 };
         if let Some((last, _)) = last {
-            let check = self.read_check(last).await?;
-            let is_done = check.ended_ms.is_some() && check.failure.is_none();
-            let last_sign = check.ended_ms.unwrap_or(check.begun_ms);
-            if is_done
-                || last.attempt >= MOST_ATTEMPTS
-                || claim.begun_ms.saturating_sub(last_sign) < PATIENCE_MS
-            {
+            let stands = |check: Check| {
+                let is_done = check.ended_ms.is_some() && check.failure.is_none();
+                is_done
+                    || claim.begun_ms.saturating_sub(check.ended_ms.unwrap_or(check.begun_ms)) < PATIENCE_MS
+            };
+            if self.read_check(last).await?.is_some_and(stands) || last.attempt >= MOST_ATTEMPTS {
                 return Ok(None);
             }
             id.attempt = last.attempt + 1;
@@ -90,7 +89,7 @@ impl Archive {
         let name = self.check_name(id);
         let is_new = self.objects.create(&name, self.objects.sealed(&name, written(claim))).await?;
         // The answer may have been lost on the way, and the object written once more.
-        let is_ours = is_new || self.read_check(id).await.is_ok_and(|found| found == *claim);
+        let is_ours = is_new || self.read_check(id).await.is_ok_and(|found| found.as_ref() == Some(claim));
         Ok(is_ours.then_some(id))
     }
 
@@ -111,7 +110,7 @@ impl Archive {
     pub async fn last_check(&self) -> Result<Option<Check>, ArchiveError> {
         let now_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         for (id, _) in self.checks().await?.into_iter().rev() {
-            let check = self.read_check(id).await?;
+            let Some(check) = self.read_check(id).await? else { continue };
             if check.ended_ms.is_some_and(|ended_ms| ended_ms <= now_ms.saturating_add(CLOCK_DIFFERENCE_MS)) {
                 return Ok(Some(check));
             }
@@ -130,11 +129,16 @@ impl Archive {
         Ok(checks)
     }
 
-    async fn read_check(&self, id: CheckId) -> Result<Check, ArchiveError> {
+    /// `None` if it lacks its seal: it proves nothing then, and must not keep others from being made.
+    async fn read_check(&self, id: CheckId) -> Result<Option<Check>, ArchiveError> {
         let name = self.check_name(id);
         let stored = self.objects.read(&name, MOST_CHECK_BYTES).await?;
-        let content = self.objects.opened(&name, &stored, true)?;
+        let content = match self.objects.opened(&name, &stored, true) {
+            Err(ArchiveError::Unsealed { .. }) => return Ok(None),
+            opened => opened?,
+        };
         serde_json::from_slice(&content)
+            .map(Some)
             .map_err(|_| self.objects.fault(&name, Fault::damaged("it is no test restore")))
     }
 

@@ -43,6 +43,18 @@ pub enum ArchiveError {
         /// Whether there is no key or another one, and what to do.
         reason: &'static str,
     },
+    /// An object is not sealed, although a key is given.
+    #[error(
+        "{object} in {target} is not sealed, so anybody who can write there may have made it; if it is from \
+         before the archive had a key and you trust it, read it with --unsealed-until TIME, the time at \
+         which the key came"
+    )]
+    Unsealed {
+        /// The target.
+        target: String,
+        /// The name of the object in it.
+        object: String,
+    },
     /// The target did not do as it was asked, or can't be reached.
     #[error("{action} {object} in {target} failed: {reason}; {remedy}")]
     Store {
@@ -57,4 +69,12 @@ pub enum ArchiveError {
         /// The way out.
         remedy: &'static str,
     },
+}
+
+impl ArchiveError {
+    /// Whether one object is to blame, so that the others may still be of use: it is missing, damaged or
+    /// not sealed.
+    pub fn is_of_one_object(&self) -> bool {
+        matches!(self, Self::Missing { .. } | Self::Damaged { .. } | Self::Unsealed { .. })
+    }
 }

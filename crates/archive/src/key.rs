@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 
+use crate::position::Stored;
+
 /// The bytes of a key.
 const KEY_BYTES: usize = 32;
 /// More than a file with a key has.
@@ -23,6 +25,8 @@ pub(crate) const PROOF_BYTES: usize = 16;
 #[derive(Clone)]
 pub struct Key {
     secret: [u8; KEY_BYTES],
+    /// Up to this time, in milliseconds of Unix time, bases and segments need no seal.
+    unsealed_until_ms: Option<u64>,
 }
 
 /// Why a file gives no key.
@@ -57,13 +61,28 @@ impl Key {
         let read = File::open(path).and_then(|file| file.take(MOST_FILE_BYTES).read_to_end(&mut text));
         read.map_err(|error| KeyError::Unreadable { path: path.to_owned(), error })?;
         let secret = str::from_utf8(&text).ok().and_then(|text| bytes_of(text.trim()));
-        secret.map(|secret| Self { secret }).ok_or_else(|| KeyError::NoKey { path: path.to_owned() })
+        let secret = secret.ok_or_else(|| KeyError::NoKey { path: path.to_owned() })?;
+        Ok(Self { secret, unsealed_until_ms: None })
+    }
+
+    /// The same key for an archive that had none until `time_ms`, in milliseconds of Unix time. Bases and
+    /// segments that are named by that time or an earlier one are then read without a seal too, although
+    /// anybody who can write to the target may have made them.
+    #[must_use]
+    pub fn unsealed_until(self, time_ms: Option<u64>) -> Self {
+        Self { unsealed_until_ms: time_ms, ..self }
+    }
+
+    /// Whether the object with this name may be without a seal.
+    pub(crate) fn excuses(&self, name: &str) -> bool {
+        let named = name.rsplit('/').next().and_then(|name| Stored::of_name(name, 0));
+        named.zip(self.unsealed_until_ms).is_some_and(|(named, until_ms)| named.begin.time_ms <= until_ms)
     }
 
     /// A key of these bytes.
     #[cfg(test)]
     pub(crate) fn of(byte: u8) -> Self {
-        Self { secret: [byte; KEY_BYTES] }
+        Self { secret: [byte; KEY_BYTES], unsealed_until_ms: None }
     }
 
     /// The key of the one object with this salt, and the bytes that tell that it was made of this key. They

@@ -20,7 +20,8 @@
 //! - **A base has its log.** What is pruned goes in an order that leaves no base without the segments behind
 //!   it, whenever that ends.
 //! - **Nothing is taken on trust.** Lengths are checked before memory is taken by them, and sums before
-//!   anything is used. With a [`Key`], objects are sealed, each for its own name.
+//!   anything is used. With a [`Key`], objects are sealed, each for its own name and cluster, and no
+//!   others are read.
 //! - **Every call ends.** A target that is away is told as an error after some ten seconds, and the caller
 //!   tries again when it suits.
 

@@ -73,6 +73,11 @@ impl Objects {
         self.folder.is_some()
     }
 
+    /// Whether they have to be sealed.
+    pub(crate) fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
     /// Writes an object if there is none of that name; answers whether there was none.
     pub(crate) async fn create(&self, name: &str, content: Bytes) -> Result<bool, ArchiveError> {
         match self.put(name, content, PutMode::Create).await {
@@ -241,6 +246,7 @@ impl Objects {
         let (target, object) = (self.location.clone(), name.to_owned());
         match fault {
             Fault::Sealed(reason) => ArchiveError::Sealed { target, object, reason },
+            Fault::Unsealed => ArchiveError::Unsealed { target, object },
             Fault::Damaged(reason) => ArchiveError::Damaged { target, object, reason },
         }
     }

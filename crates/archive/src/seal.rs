@@ -1,11 +1,12 @@
 //! Sealing: an object that nobody without the key can read, or change unnoticed.
 //!
 //! A sealed object is a head and chunks, each encrypted and signed by AES-256-GCM under a key that only this
-//! object has. The number of a chunk and whether it is the last one are in its nonce, and the object's name
-//! is signed with each. So chunks that are missing, doubled or in another place are found, and so is an
-//! object that lies under another's name.
+//! object has. The number of a chunk and whether it is the last one are in its nonce, and the object's name,
+//! which begins with its cluster's id, is signed with each. So chunks that are missing, doubled or in another
+//! place are found, and so is an object that lies under another's name, or in another cluster's archive.
 //!
-//! Without a key a [`Sealer`] passes everything on as it is. An [`Opener`] does so with what is not sealed.
+//! Without a key a [`Sealer`] and an [`Opener`] pass everything on as it is. With one, an object that is not
+//! sealed is refused: anybody who can write to the target may have made it.
 
 use bytes::BytesMut;
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
@@ -31,6 +32,8 @@ const TAG_BYTES: usize = 16;
 pub(crate) enum Fault {
     /// It is sealed, and not with the key that is there.
     Sealed(&'static str),
+    /// It is not sealed, and there is a key.
+    Unsealed,
     /// It is not as it was written.
     Damaged(String),
 }
@@ -136,7 +139,7 @@ impl Opener {
     /// Takes the next bytes of the object, and writes to `out` what can be opened of them.
     ///
     /// # Errors
-    /// When it needs another key, or is damaged. Nothing that follows is of use then.
+    /// When it needs another key, lacks its seal, or is damaged. Nothing that follows is of use then.
     pub(crate) fn push(&mut self, piece: &[u8], out: &mut BytesMut) -> Result<(), Fault> {
         if self.is_plain() {
             out.extend_from_slice(piece);
@@ -170,7 +173,10 @@ impl Opener {
             Form::Unknown if self.buffer.starts_with(&MAGIC) => {
                 return Err(Fault::damaged("the rest of it is missing"));
             }
-            Form::Unknown | Form::Plain => out.extend_from_slice(&self.buffer),
+            Form::Unknown | Form::Plain => {
+                self.plain()?;
+                out.extend_from_slice(&self.buffer);
+            }
             Form::Sealed(key) => {
                 let end = open(key, nonce(self.number, true), &self.name, &mut self.buffer)?;
                 out.extend_from_slice(end);
@@ -179,11 +185,17 @@ impl Opener {
         Ok(())
     }
 
+    /// The form of an object that has no seal, if it may do without.
+    fn plain(&self) -> Result<Form, Fault> {
+        let is_excused = self.key.as_ref().is_none_or(|key| key.excuses(&self.name));
+        if is_excused { Ok(Form::Plain) } else { Err(Fault::Unsealed) }
+    }
+
     /// The form of the object, once its first bytes have come.
     fn read_head(&mut self) -> Result<Form, Fault> {
         let begun = self.buffer.len().min(MAGIC.len());
         if !MAGIC.starts_with(self.buffer.get(..begun).unwrap_or_default()) {
-            return Ok(Form::Plain);
+            return self.plain();
         }
         if self.buffer.len() < HEAD_BYTES {
             return Ok(Form::Unknown);

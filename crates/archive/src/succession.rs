@@ -15,6 +15,9 @@ use crate::error::ArchiveError;
 use crate::segment::hex;
 use crate::target::{cluster_of, is_archive};
 
+/// More bytes than a note has.
+const MOST_NOTE_BYTES: u64 = 1 << 10;
+
 impl Archive {
     /// Notes that this archive goes on where the one called `former` has ended. It may be repeated.
     ///
@@ -26,7 +29,8 @@ impl Archive {
         self.objects.replace(&name, self.objects.sealed(&name, former.as_bytes().to_vec())).await
     }
 
-    /// The archives that this one has taken the place of, by what was noted; in order.
+    /// The archives that this one has taken the place of, by what was noted; in order. With a key, only
+    /// notes count that bear this archive's seal, for they decide which cluster is restored.
     ///
     /// # Errors
     /// When the target can't be read.
@@ -34,7 +38,9 @@ impl Archive {
         let mut listing = self.objects.list(&self.folder("former"), None);
         let mut formers = Vec::new();
         while let Some((name, _)) = listing.next().await? {
-            formers.extend(Some(name).filter(|name| is_archive(name)));
+            if is_archive(&name) && self.is_own_note(&name).await? {
+                formers.push(name);
+            }
         }
         formers.sort_unstable();
         Ok(formers)
@@ -67,8 +73,12 @@ impl Archive {
     /// Notes that of all lines with this id this one is meant. Answers the names of the others.
     ///
     /// # Errors
-    /// When the target can't be read or written. It may be repeated then.
+    /// When the target can't be read or written; it may be repeated then. When the key is not that of the
+    /// archive, whose nodes would not believe the note.
     pub async fn confirm(&self) -> Result<Vec<String>, ArchiveError> {
+        if let Some(base) = self.bases().await?.pop() {
+            self.read_base(&base.begin).await?.next().await?;
+        }
         let mut others = Vec::new();
         for other in self.lines().await? {
             if other.cluster_id() != self.cluster_id() {
@@ -79,6 +89,18 @@ impl Archive {
             }
         }
         Ok(others)
+    }
+
+    async fn is_own_note(&self, former: &str) -> Result<bool, ArchiveError> {
+        if !self.objects.has_key() {
+            return Ok(true);
+        }
+        let name = self.former_name(former);
+        match self.objects.read(&name, MOST_NOTE_BYTES).await {
+            Ok(stored) => Ok(self.objects.opened(&name, &stored, true).is_ok()),
+            Err(error) if error.is_of_one_object() => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     fn former_name(&self, former: &str) -> String {

@@ -66,7 +66,7 @@ impl Archive {
     /// thousands of segments this takes tens of seconds.
     ///
     /// # Errors
-    /// When the target can't be read, or needs another key.
+    /// When the target can't be read or needs another key, and when none of its bases bears the seal.
     pub async fn survey(&self) -> Result<Survey, ArchiveError> {
         let bases = self.bases().await?;
         let bytes = bases.iter().map(|base| base.bytes).sum();
@@ -87,7 +87,11 @@ impl Archive {
                 *ends = Some((ends.map_or(segment, |(first, _)| first), segment));
             }
         }
-        for (base, ends) in bases.iter().zip(&ends) {
+        let own = self.own_bases().await?;
+        if let Some(newest) = bases.last().filter(|_| own.is_empty()) {
+            self.check_seal(newest).await?;
+        }
+        for (base, ends) in bases.iter().zip(&ends).filter(|(base, _)| own.contains(base)) {
             let to = match ends {
                 Some((_, last)) => self.reach(last).await?,
                 None => base.begin,
@@ -134,7 +138,7 @@ impl Archive {
         }
         let marks = match self.front(segment).await {
             Ok(front) => front.header.marks,
-            Err(ArchiveError::Damaged { .. } | ArchiveError::Missing { .. }) => return Ok(None),
+            Err(error) if error.is_of_one_object() => return Ok(None),
             Err(error) => return Err(error),
         };
         let first = marks.first().filter(|first| first.revision < segment.begin.revision);
@@ -146,7 +150,7 @@ impl Archive {
         match self.front(segment).await {
             Ok(front) => Ok(front.header.end),
             // The log leads as far as to it.
-            Err(ArchiveError::Damaged { .. } | ArchiveError::Missing { .. }) => Ok(segment.begin),
+            Err(error) if error.is_of_one_object() => Ok(segment.begin),
             Err(error) => Err(error),
         }
     }

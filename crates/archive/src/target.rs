@@ -47,8 +47,8 @@ impl Target {
     /// for its owner alone. A bucket is not asked for anything yet.
     ///
     /// Region, endpoint and credentials of a bucket come from the usual variables `AWS_…`, or from the role
-    /// of the machine. With a key, all that is written is sealed. Objects that are not sealed can be read
-    /// with it too, so that an archive can begin to be sealed at any time.
+    /// of the machine. With a key, all that is written is sealed, and nothing else is read, unless
+    /// [`Key::unsealed_until`] says so.
     ///
     /// # Errors
     /// `Location` when the text names neither, or the place can't be used.

@@ -208,23 +208,67 @@ async fn an_object_under_the_name_of_another_is_refused() {
 }
 
 #[tokio::test]
-async fn sealed_objects_need_their_key_and_others_need_none() {
+async fn sealed_objects_need_their_key() {
     let (folder, target) = in_folder(Some(Key::of(1)));
     let location = folder.path().to_str().unwrap();
     let archive = target.archive(CLUSTER);
     write_base(&archive, 10, b"state".to_vec()).await;
-    let first = segment(10, 15, "");
-    let sum = archive.append(&first).await.unwrap();
+    archive.append(&segment(10, 15, "")).await.unwrap();
     let stored = archive.segments(&at(10)).await.unwrap().pop().unwrap();
     for key in [None, Some(Key::of(2))] {
         let archive = Target::open(location, key).unwrap().archive(CLUSTER);
         assert!(matches!(archive.read_segment(&stored).await, Err(ArchiveError::Sealed { .. })));
         assert!(matches!(read_base(&archive, 10).await, Err(ArchiveError::Sealed { .. })));
+        assert!(matches!(archive.confirm().await, Err(ArchiveError::Sealed { .. })));
     }
-    // As from before there was a key.
-    let plain = segment(15, 20, &sum);
-    Target::open(location, None).unwrap().archive(CLUSTER).append(&plain).await.unwrap();
-    assert_eq!(read_from(&archive, 10).await, [first, plain]);
+}
+
+#[tokio::test]
+async fn with_a_key_parts_without_a_seal_count_only_up_to_the_time_that_is_named() {
+    let (folder, target) = in_folder(None);
+    let with_key = |until_ms| {
+        let key = Key::of(1).unsealed_until(until_ms);
+        Target::open(folder.path().to_str().unwrap(), Some(key)).unwrap().archive(CLUSTER)
+    };
+    let (plain, sealed) = (target.archive(CLUSTER), with_key(None));
+    write_base(&plain, 10, b"state".to_vec()).await;
+    let sum = plain.append(&segment(10, 15, "")).await.unwrap();
+    let sum = plain.append(&segment(15, 20, &sum)).await.unwrap();
+    // Earlier releases went on with the chain when they were given a key.
+    sealed.append(&segment(20, 25, &sum)).await.unwrap();
+    let segments = plain.segments(&at(10)).await.unwrap();
+    let refusals = [
+        read_base(&sealed, 10).await.err(),
+        sealed.read_segment(&segments[0]).await.err(),
+        sealed.end().await.err(),
+        sealed.survey().await.err(),
+        sealed.trace(&at(10)).await.err(),
+        with_key(Some(14_999)).read_segment(&segments[1]).await.err(),
+    ];
+    assert!(refusals.iter().all(|it| matches!(it, Some(ArchiveError::Unsealed { .. }))), "{refusals:?}");
+
+    write_base(&sealed, 30, b"state".to_vec()).await;
+    assert_eq!(sealed.survey().await.unwrap().windows, [window(30, 30)]);
+    let trusting = with_key(Some(15_000));
+    assert_eq!(trusting.survey().await.unwrap().windows, [window(10, 25), window(30, 30)]);
+    assert_eq!(read_from(&trusting, 10).await.len(), 3);
+}
+
+#[tokio::test]
+async fn with_a_key_no_note_and_no_check_counts_that_somebody_else_has_put_there() {
+    let (folder, target) = in_folder(None);
+    let key = Key::of(1).unsealed_until(Some(u64::MAX));
+    let sealed = Target::open(folder.path().to_str().unwrap(), Some(key)).unwrap();
+    let (plain, own, other) = (target.archive(CLUSTER), sealed.archive(CLUSTER), "00000000000000cd");
+    plain.succeed(other).await.unwrap();
+    sealed.archive(other).succeed("00000000000000ef").await.unwrap();
+    let [from, to] = [other, CLUSTER].map(|it| folder.path().join(it).join("former/00000000000000ef"));
+    fs::copy(from, to).unwrap();
+    assert!(own.formers().await.unwrap().is_empty());
+
+    plain.claim_check(7, &Check { ended_ms: Some(1), ..check(9, 0) }).await.unwrap().unwrap();
+    assert_eq!(own.last_check().await.unwrap(), None);
+    assert!(own.claim_check(7, &check(1, 2)).await.unwrap().is_some(), "the day's test is still to be made");
 }
 
 /// An archive of which the log from 30 to 40 was lost.

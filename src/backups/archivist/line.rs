@@ -74,7 +74,9 @@ impl Archivist {
     /// others.
     async fn find_end(&self, line: &Archive, has_others: bool) -> Result<LineEnd, Trouble> {
         let end = match line.end().await {
-            Err(error @ ArchiveError::Damaged { .. }) => return Ok(spoiled_by(&error)),
+            // Nothing tells whose it is, and another cluster may be going on with it.
+            Err(ArchiveError::Unsealed { .. }) if has_others => return Ok(LineEnd::Foreign),
+            Err(error) if is_spoiled(&error) => return Ok(spoiled_by(&error)),
             end => end?,
         };
         let (Some(end), Some(base)) = (end, line.bases().await?.pop()) else { return Ok(LineEnd::Empty) };
@@ -89,7 +91,7 @@ impl Archivist {
         match is_own {
             Ok(true) => {}
             Ok(false) => return Ok(LineEnd::Foreign),
-            Err(Trouble::Target(error @ ArchiveError::Damaged { .. })) => return Ok(spoiled_by(&error)),
+            Err(Trouble::Target(error)) if is_spoiled(&error) => return Ok(spoiled_by(&error)),
             Err(trouble) => return Err(trouble),
         }
         let log_bytes = segments.iter().map(|segment| segment.bytes).sum();
@@ -142,7 +144,8 @@ impl Archivist {
         if let Some(stray) = archive.stray(&seen, &link.end).await? {
             // A leader that was deposed may have written it, with the entries that this one has.
             match self.shares(&archive, &stray, Known::All).await {
-                Ok(true) | Err(Trouble::Target(ArchiveError::Damaged { .. })) => {}
+                Ok(true) => {}
+                Err(Trouble::Target(error)) if is_spoiled(&error) => {}
                 Ok(false) => (self.line, self.chain) = (Some(begin_line(main)), Chain::Broken),
                 Err(trouble) => return Err(trouble),
             }
@@ -158,7 +161,7 @@ impl Archivist {
             let Parts { store, .. } = self.parts()?;
             let applied = store.applied_index().load(std::sync::atomic::Ordering::Acquire);
             for line in &all {
-                let Some(base) = line.bases().await?.pop() else { continue };
+                let Some(base) = line.own_bases().await?.pop() else { continue };
                 let segments = line.segments(&base.begin).await?;
                 let Some(last) = segments.iter().rfind(|it| it.begin.index <= applied) else { continue };
                 if found.is_none_or(|(begin, _)| begin < last.begin)
@@ -204,6 +207,11 @@ fn begin_line(main: &Archive) -> Archive {
         "the archive has a log that this cluster never had, as when a copy of a data folder was started elsewhere, or an older one was put back; this cluster begins another archive beside it"
     );
     line
+}
+
+/// Whether an object is there and of no use. So are those from before the nodes had a key.
+fn is_spoiled(error: &ArchiveError) -> bool {
+    matches!(error, ArchiveError::Damaged { .. } | ArchiveError::Unsealed { .. })
 }
 
 /// Takes note of an object that can't be gone on from.

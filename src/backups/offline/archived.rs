@@ -24,6 +24,8 @@ pub(super) struct Archived {
     archive: Archive,
     location: String,
     until: Until,
+    /// The time up to which parts are taken without a seal, although there is a key.
+    unsealed_until_ms: Option<u64>,
     runtime: Runtime,
 }
 
@@ -34,6 +36,7 @@ pub(super) struct Replay {
     pub(super) obstacles: Vec<String>,
     /// The time that was asked for, if the archive ends before it.
     missed_ms: Option<u64>,
+    unsealed_until_ms: Option<u64>,
 }
 
 impl Replay {
@@ -56,7 +59,10 @@ impl Replay {
             format!("users, roles and leases are those of {time}: the log before that can't be had")
         });
         let end = end_fault.iter().map(|fault| format!("the end of the archive can't be read: {fault}"));
-        self.age().into_iter().chain(around).chain(users).chain(end).collect()
+        let unsealed = self.unsealed_until_ms.map(|time_ms| {
+            format!("parts up to {} needed no seal: nothing proves who wrote them", written_time(time_ms))
+        });
+        self.age().into_iter().chain(around).chain(users).chain(end).chain(unsealed).collect()
     }
 }
 
@@ -65,6 +71,7 @@ impl Archived {
     pub(super) fn open(location: &str, args: &SourceArgs) -> Result<Self, Failure> {
         let key = args.key_file.as_deref().map(Key::read).transpose();
         let key = key.map_err(|error| Failure::new("key_file", error))?;
+        let key = key.map(|key| key.unsealed_until(args.unsealed_until));
         let until = match (args.at, args.to_revision) {
             (Some(time_ms), _) => Until::Time(time_ms),
             (None, Some(revision)) => Until::Revision(revision),
@@ -75,7 +82,13 @@ impl Archived {
             let target = Target::open(location, key).map_err(unusable)?;
             choose(&target, args, until).await
         })?;
-        Ok(Self { archive, location: location.to_owned(), until, runtime })
+        Ok(Self {
+            archive,
+            location: location.to_owned(),
+            until,
+            unsealed_until_ms: args.unsealed_until,
+            runtime,
+        })
     }
 
     /// Makes the state in the empty folder `place`, and opens it.
@@ -89,7 +102,7 @@ impl Archived {
             Until::Time(_) | Until::Revision(_) | Until::Newest => None,
         };
         let obstacles = obstacles.iter().map(ToString::to_string).collect();
-        Ok((Replay { made, obstacles, missed_ms }, store))
+        Ok((Replay { made, obstacles, missed_ms, unsealed_until_ms: self.unsealed_until_ms }, store))
     }
 
     /// How many keys hold something else in the newest state than at `revision`; `None` if its history does

@@ -39,6 +39,7 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
         to_revision,
         cluster: archive.cluster.clone(),
         key_file: archive.key_file.clone(),
+        unsealed_until: archive.unsealed_until,
         // Nothing comes of it that would last.
         skip_hash_check: true,
         keep_revisions: false,

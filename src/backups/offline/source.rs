@@ -36,6 +36,9 @@ pub(super) struct SourceArgs {
     /// The file with the key with which the archive is sealed
     #[arg(long, value_name = "FILE")]
     pub(super) key_file: Option<PathBuf>,
+    /// Take what that archive has from before this time without a seal: it had no key until then
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, requires = "key_file")]
+    pub(super) unsealed_until: Option<u64>,
     /// Take a snapshot of etcd that has no checksum, as a copy of the file in its data folder
     #[arg(long)]
     pub(super) skip_hash_check: bool,

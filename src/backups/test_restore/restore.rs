@@ -137,7 +137,7 @@ impl Trial {
     /// operator may want what is before: all that has come since the last test is looked at.
     async fn trace(&self, archive: &Archive) -> Result<(), ArchiveError> {
         let since = unix_ms().saturating_sub(millis(self.site.config.check_interval).saturating_mul(2));
-        let bases = archive.bases().await?;
+        let bases = archive.own_bases().await?;
         let from = bases.iter().rfind(|base| base.begin.time_ms <= since).or(bases.first());
         match from {
             Some(from) => archive.trace(&from.begin).await,

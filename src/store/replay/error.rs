@@ -72,7 +72,7 @@ pub enum ReplayError {
 impl ReplayError {
     /// The same for an error that has come with an object.
     pub(super) fn at(archive: &Archive, object: Object, error: ArchiveError) -> Self {
-        if matches!(error, ArchiveError::Damaged { .. } | ArchiveError::Missing { .. }) {
+        if error.is_of_one_object() {
             Self::spoiled(archive.cluster_id(), object, error)
         } else {
             Self::Archive(error)

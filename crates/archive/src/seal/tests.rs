@@ -44,10 +44,10 @@ proptest! {
         read in 1_000..200_000_usize,
         is_sealed in any::<bool>(),
     ) {
-        let key = Key::of(1);
+        let key = is_sealed.then(|| Key::of(1));
         let content = content(length);
-        let stored = seal(Some(&key).filter(|_| is_sealed), &content, written);
-        let opened = unseal(Some(&key), NAME, &stored, read).unwrap();
+        let stored = seal(key.as_ref(), &content, written);
+        let opened = unseal(key.as_ref(), NAME, &stored, read).unwrap();
         prop_assert_eq!(&opened[..], &content[..]);
         let chunks = length.div_ceil(CHUNK_BYTES).max(1);
         let added = if is_sealed { HEAD_BYTES + chunks * TAG_BYTES } else { 0 };
@@ -74,6 +74,13 @@ fn another_key_or_none_is_told_from_damage() {
 }
 
 #[test]
+fn nothing_without_a_seal_comes_out_with_a_key_however_short_it_is() {
+    for stored in [&b""[..], b"K", b"KVSEALE", b"KVSEGMNT", &content(CHUNK_BYTES)] {
+        assert_eq!(unseal(Some(&Key::of(1)), NAME, stored, 3), Err(Fault::Unsealed));
+    }
+}
+
+#[test]
 fn whatever_is_done_to_a_sealed_object_is_found() {
     let key = Key::of(1);
     let stored = seal(Some(&key), &content(3 * CHUNK_BYTES), 1 << 20);
@@ -96,6 +103,7 @@ fn whatever_is_done_to_a_sealed_object_is_found() {
     for (spoil, stored) in spoiled {
         assert!(matches!(unseal(Some(&key), NAME, &stored, 9_999), Err(Fault::Damaged(_))), "{spoil}");
     }
-    let moved = unseal(Some(&key), "00000000000000ab/log/8", &stored, 9_999);
-    assert!(matches!(moved, Err(Fault::Damaged(_))), "it has the name of another object");
+    for other in ["00000000000000ab/log/8", "00000000000000cd/log/7", "00000000000000ab-0123abcd/log/7"] {
+        assert!(matches!(unseal(Some(&key), other, &stored, 9_999), Err(Fault::Damaged(_))), "{other}");
+    }
 }

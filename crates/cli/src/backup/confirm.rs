@@ -31,7 +31,7 @@ pub struct ConfirmArgs {
 pub(super) async fn confirm(args: &ConfirmArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let ConfirmArgs { cluster, from, key_file, .. } = args;
     let failed = |error| Failure::failed(UNUSABLE, format!("{error}"));
-    let target: Target = open(from, key_file.as_deref())?;
+    let target: Target = open(from, key_file.as_deref(), None)?;
     let clusters = target.clusters().await.map_err(failed)?;
     if !clusters.contains(cluster) {
         let message = format!("{from} has no archive of cluster {cluster}, but of {}", clusters.join(", "));

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{UNUSABLE, end};
 use crate::args::ClientArgs;
 use crate::failure::{Exit, Failure};
-use crate::moment::{now_ms, passed, written_time};
+use crate::moment::{now_ms, parse_moment, passed, written_time};
 use crate::output::{Io, counted, human_size};
 
 /// How late an archive may be, in milliseconds.
@@ -30,6 +30,9 @@ pub struct StatusArgs {
     /// The file with the key with which that archive is sealed
     #[arg(long, value_name = "FILE", requires = "from")]
     key_file: Option<PathBuf>,
+    /// Take what that archive has from before this time without a seal: it had no key until then
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, requires = "key_file")]
+    unsealed_until: Option<u64>,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -40,7 +43,7 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
         tell(std::slice::from_ref(&status), &json!(status), io)?;
         return end(&troubles(&status, now_ms()), io);
     };
-    let found = read(from, args.key_file.as_deref()).await?;
+    let found = read(&open(from, args.key_file.as_deref(), args.unsealed_until)?).await?;
     tell(&found, &json!({ "clusters": found }), io)?;
     // The archive of a cluster without nodes gets nothing any more: that it is late is no news.
     end(&found.iter().filter_map(spoiled).collect::<Vec<_>>(), io)
@@ -160,14 +163,19 @@ fn spoiled(status: &ArchiveStatus) -> Option<Failure> {
 }
 
 /// Opens a target that is there.
-pub(super) fn open(location: &str, key_file: Option<&Path>) -> Result<Target, Failure> {
+pub(super) fn open(
+    location: &str,
+    key_file: Option<&Path>,
+    unsealed_until: Option<u64>,
+) -> Result<Target, Failure> {
     let key = key_file.map(Key::read).transpose();
     let key = key.map_err(|error| Failure::new(Exit::Usage, "key_file", error.to_string()))?;
     // To open a folder that is missing would make it.
     if !Target::is_target(location) {
         return Err(nothing(format!("{location} is neither a folder nor a bucket")));
     }
-    Target::open(location, key).map_err(|error| unusable(&error))
+    Target::open(location, key.map(|key| key.unsealed_until(unsealed_until)))
+        .map_err(|error| unusable(&error))
 }
 
 fn nothing(message: String) -> Failure {
@@ -176,14 +184,13 @@ fn nothing(message: String) -> Failure {
 }
 
 /// All clusters in an archive, the one that was alive last at the end.
-async fn read(location: &str, key_file: Option<&Path>) -> Result<Vec<ArchiveStatus>, Failure> {
-    let target = open(location, key_file)?;
+async fn read(target: &Target) -> Result<Vec<ArchiveStatus>, Failure> {
     let mut found = Vec::new();
     for cluster in target.clusters().await.map_err(|error| unusable(&error))? {
         found.push(look(&target.archive(&cluster), target.location()).await);
     }
     if found.is_empty() {
-        return Err(nothing(format!("there is no cluster in {location}")));
+        return Err(nothing(format!("there is no cluster in {}", target.location())));
     }
     found.sort_by_key(|status| status.last_moment_ms);
     Ok(found)

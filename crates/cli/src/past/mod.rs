@@ -82,6 +82,9 @@ pub struct ArchiveArgs {
     /// The file with the key with which the archive is sealed
     #[arg(long, value_name = "FILE", requires = "archive")]
     pub key_file: Option<PathBuf>,
+    /// Take what that archive has from before this time without a seal: it had no key until then
+    #[arg(long, value_name = "TIME", value_parser = crate::moment::parse_moment, requires = "key_file")]
+    pub unsealed_until: Option<u64>,
 }
 
 impl Command {
