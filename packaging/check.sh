@@ -56,6 +56,7 @@ unit_is_right() {
         say "$said"
         return 1
     }
+    grep -qx LimitCORE=0 "$unit" || return
     # Of 100 points for a service to which everything is open.
     systemd-analyze security --offline=true --threshold=20 "$unit"
 }

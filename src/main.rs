@@ -22,6 +22,8 @@ use kvorum::node::StartError;
 use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
 use kvorum::{Node, start_node, telemetry};
+use rustix::fs::Mode;
+use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 #[cfg(feature = "jemalloc")]
@@ -71,7 +73,11 @@ fn main() -> ExitCode {
         return run_as_etcd(options);
     }
     // Clap ends the process by itself, with 2 for wrong usage and 0 for --help.
-    match Cli::parse().command {
+    let command = Cli::parse().command;
+    if matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Recover(_)) {
+        keep_files_private();
+    }
+    match command {
         Command::Serve(args) => serve(*args),
         Command::Etcd { options } => run_as_etcd(options),
         Command::Restore(args) => ExitCode::from(offline::restore(&args)),
@@ -82,6 +88,13 @@ fn main() -> ExitCode {
             Err(code) => ExitCode::from(code),
         },
     }
+}
+
+/// Lets nobody but the owner read what this process makes from now on: the libraries that write databases and
+/// archives choose no modes. The right to write stays as the operator has it, for that opens a Unix socket.
+fn keep_files_private() {
+    let unread = Mode::RGRP | Mode::XGRP | Mode::ROTH | Mode::XOTH;
+    umask(umask(unread) | unread);
 }
 
 /// The options of etcd's that were given, if the program is called `etcd`, or its first argument says so.
@@ -116,6 +129,8 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     for note in notes {
         tracing::warn!("{note}");
     }
+    // The log files of etcd's options are open by now, and stay for those who collect them.
+    keep_files_private();
     if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config.data_dir, config.id) {
         tracing::error!("{reason}");
         return ExitCode::from(FAILED);

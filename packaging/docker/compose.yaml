@@ -13,6 +13,8 @@ x-node: &node
   stop_grace_period: 30s
   ulimits:
     nofile: 65536
+    # A core file would hold data, passwords and secrets.
+    core: 0
 
 services:
   kvorum-1:

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 
 use kvorum::mvcc::{EngineOptions, Store};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -12,6 +13,7 @@ use crate::cli::Cli;
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::load::{Acknowledged, Load, noise};
+use crate::support::node::{binary, free_addr};
 
 /// Compares a backup with writes, each of which has made a key of its own.
 fn compare(backup: &Path, acknowledged: &BTreeMap<String, Acknowledged>) {
@@ -120,4 +122,45 @@ async fn a_key_begins_a_sealed_archive_and_nothing_without_its_seal_is_restored_
     cluster.node(1).start().await;
     cluster.put(1, "b", "2").await.ok();
     comes_back(&with_key, ", 2 keys").await;
+}
+
+/// The files and folders below `folder` that others than their owner may read.
+fn readable_in(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        // A node removes files all the time.
+        found.extend(
+            entry.metadata().ok().filter(|it| it.permissions().mode() & 0o055 != 0).map(|_| entry.path()),
+        );
+        found.extend(readable_in(&entry.path()));
+    }
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_with_data_are_for_their_owner_alone() {
+    let (folder, addr) = (tempfile::tempdir().unwrap(), free_addr());
+    let command = |line: &str| {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", &format!("umask 022 && exec \"$0\" {line}"), &binary()]).current_dir(&folder);
+        shell.env_clear().env("KVORUM_ENDPOINTS", &addr).kill_on_drop(true);
+        shell
+    };
+    let serve = format!("serve --id 1 --http-addr {addr} --data-dir data --backup-to . 2>/dev/null");
+    let _node = command(&format!("{serve} --backup-interval-seconds 1")).spawn().unwrap();
+    for line in [
+        "init",
+        "put k v",
+        "get k --write-to value",
+        "export --out export",
+        "backup create backup",
+        "restore --from . --to-revision 2 --data-dir restored",
+    ] {
+        eventually(line, async || {
+            let output = command(line).output().await.unwrap();
+            if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+        })
+        .await;
+    }
+    assert_eq!(readable_in(folder.path()), Vec::<PathBuf>::new());
 }

@@ -23,7 +23,7 @@ pub(crate) fn open(path: &Path) -> Result<(LocalFileSystem, PathBuf), String> {
     Ok((folder.with_fsync(true), path))
 }
 
-/// Makes the folder of one archive, unless it is there, and closes it to all but its owner and its group: the
+/// Makes the folder of one archive, unless it is there, and closes it to all but its owner: the
 /// target around it may have been there before, and be open to everybody.
 ///
 /// # Errors
@@ -32,7 +32,7 @@ pub(crate) fn make_private(folder: &Path) -> io::Result<()> {
     if folder.exists() {
         return Ok(());
     }
-    DirBuilder::new().recursive(true).mode(0o770).create(folder)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     // Its name has to last as long as what will be in it.
     folder.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }

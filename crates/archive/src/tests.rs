@@ -158,7 +158,7 @@ async fn a_base_is_there_once_it_is_finished_and_comes_back_whole() {
         given_up.abort().await;
         assert_eq!(names(&folder.path().join(CLUSTER).join("base")), [at(10).name()]);
         let mode = fs::metadata(folder.path().join(CLUSTER)).unwrap().permissions().mode();
-        assert_eq!(mode & 0o007, 0, "it is nobody else's business");
+        assert_eq!(mode & 0o077, 0, "it is nobody else's business");
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
@@ -17,7 +16,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
-use crate::files::{Unfinished, folder_of, remove_abandoned, sync_name};
+use crate::files::{Unfinished, folder_of, private, remove_abandoned, sync_name};
 use crate::output::{Io, Object, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
@@ -173,7 +172,7 @@ fn create_beside(path: &Path) -> io::Result<Unfinished> {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".unfinished-{}", std::process::id()));
     loop {
-        match File::create_new(&name) {
+        match private().create_new(true).open(&name) {
             Ok(file) => {
                 // It only tells others that somebody writes here, and some file systems know no locks.
                 let _ = file.try_lock();

@@ -8,6 +8,13 @@ use std::path::{Path, PathBuf};
 /// The mode of files with secrets or with all data: only their owner may read them.
 pub(crate) const PRIVATE: u32 = 0o600;
 
+/// The way to open a file for data: one that is made so is for its owner alone.
+pub(crate) fn private() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).mode(PRIVATE);
+    options
+}
+
 /// A file that is removed when it is dropped, unless it has got its final name.
 pub(crate) struct Unfinished {
     pub(crate) path: PathBuf,

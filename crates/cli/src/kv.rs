@@ -1,6 +1,7 @@
 //! `put`, `get` and `del`.
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -156,7 +157,9 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return Err(Failure::new(Exit::NotFound, "not_found", message));
     };
     if let Some(path) = &args.write_to {
-        std::fs::write(path, &found.value).map_err(|error| Failure::cannot_write(path, error))?;
+        let file = crate::files::private().truncate(true).open(path);
+        file.and_then(|mut file| file.write_all(&found.value))
+            .map_err(|error| Failure::cannot_write(path, error))?;
     }
     let show_value = args.write_to.is_none();
     if io.format == Format::Text {

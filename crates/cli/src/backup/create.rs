@@ -3,9 +3,9 @@
 //! The file is `FILE.part` until it is whole and on disk. A lock keeps two runs from writing to the same
 //! one, and lets the next run take up what a killed one has left.
 
-use std::fs::{self, OpenOptions, Permissions, TryLockError};
+use std::fs::{self, Permissions, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -15,7 +15,7 @@ use kvorum_client::Error;
 use super::{Stored, UNUSABLE, when};
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, Unfinished, folder_of, remove_abandoned, suffixed, sync_name};
+use crate::files::{PRIVATE, Unfinished, folder_of, private, remove_abandoned, suffixed, sync_name};
 use crate::output::{Io, human_size};
 use crate::signals::StopSignals;
 
@@ -187,9 +187,7 @@ fn refuse_taken(path: &Path, overwrites: bool) -> Result<(), Failure> {
 fn open_alone(path: &Path) -> Result<Unfinished, Failure> {
     let failed = |error: io::Error| Failure::cannot_write(path, error);
     for _ in 0..ATTEMPTS {
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(false).mode(PRIVATE);
-        let file = options.open(path).map_err(failed)?;
+        let file = private().open(path).map_err(failed)?;
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => {
                 let message = format!("{} is being written by another run", path.display());

@@ -122,7 +122,7 @@ async fn what_a_killed_export_left_behind_goes_and_what_another_one_writes_stays
     // Containers have the same ids of processes.
     let leftover = format!("f.unfinished-{}", std::process::id());
     std::fs::write(folder.join(&leftover), "left").unwrap();
-    let other = File::open(folder.join(&leftover)).unwrap();
+    let other = std::fs::File::open(folder.join(&leftover)).unwrap();
     other.lock().unwrap();
     let node = Scripted::steps(two_pages()).await;
     let line = ["export", "--out", path.to_str().unwrap()];

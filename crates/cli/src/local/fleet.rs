@@ -5,7 +5,7 @@
 //! only while it has not been waited for, so its process id is certainly its own.
 
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -81,7 +81,7 @@ impl Fleet {
         let mut fleet = Self { running: Vec::new(), ended: Vec::new() };
         let mut tls = certificates.into_iter().flat_map(Certificates::serve_args);
         for node in &plan.nodes {
-            let log = OpenOptions::new().create(true).append(true).open(&node.log);
+            let log = crate::files::private().append(true).open(&node.log);
             let streams = log.and_then(|log| Ok((log.metadata()?.len(), log.try_clone()?, log)));
             let (log_start, out, err) = streams
                 .map_err(|error| cannot(format!("cannot open the log {}: {error}", node.log.display())))?;

@@ -1,6 +1,8 @@
 //! Which nodes there are to be, where they listen and where they keep things.
 
+use std::fs::DirBuilder;
 use std::net::TcpListener;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
@@ -87,7 +89,7 @@ impl Plan {
         self.nodes.iter().try_for_each(|NodePlan { data_dir, .. }| {
             let cannot =
                 |error| Failure::failed("local", format!("cannot create {}: {error}", data_dir.display()));
-            std::fs::create_dir_all(data_dir).map_err(cannot)
+            DirBuilder::new().recursive(true).mode(0o700).create(data_dir).map_err(cannot)
         })
     }
 }

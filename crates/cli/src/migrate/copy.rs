@@ -8,7 +8,6 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use kvorum_etcd_snapshot::{Event, KeyValue, ReadError, Reader, SnapshotInfo, WriteError, Writer};
@@ -18,7 +17,7 @@ use tonic::Status;
 
 use super::side::{MIGRATION, Side};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, Unfinished, suffixed};
+use crate::files::{Unfinished, private, suffixed};
 use crate::output::{Io, human_size};
 
 /// Bytes between two looks at how far it is.
@@ -74,7 +73,7 @@ pub(super) async fn save(old: &Side, path: &Path, io: &mut Io<'_>) -> Result<Sav
 
 fn create_beside(target: &Path, extension: &str) -> Result<Unfinished, Failure> {
     let path = suffixed(target, extension);
-    let file = File::options().read(true).write(true).create(true).truncate(true).mode(PRIVATE).open(&path);
+    let file = private().read(true).truncate(true).open(&path);
     let file = file.map_err(|error| Failure::cannot_write(&path, error))?;
     Ok(Unfinished::new(path, file))
 }
