@@ -113,6 +113,9 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     if let Some(days) = links.days_left() {
         service.show_certificates(days);
     }
+    if let Some(seconds) = links.peer_seconds_left() {
+        service.members.mind_certificate(seconds);
+    }
     let shown = links.clone();
     service.show_figures(move |out| {
         http_traffic.figures(out);

@@ -66,6 +66,10 @@ pub struct Introduction {
     /// node once confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holding: Option<Holding>,
+    /// Seconds until the certificate ends that it shows to members, less than zero once it has; absent if it
+    /// has none that ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_seconds: Option<i64>,
     /// True if it does not vote, for it may lack what it once confirmed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub abstains: bool,
@@ -126,6 +130,7 @@ impl Members {
             run: self.node.suffrage.run().to_owned(),
             seeks_vote: self.promotion.is_set(),
             holding: self.holding(),
+            certificate_seconds: self.certificate_seconds(),
             abstains: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
             roster: belonging
@@ -136,6 +141,11 @@ impl Members {
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
         })
+    }
+
+    /// See [`Introduction::certificate_seconds`].
+    pub(super) fn certificate_seconds(&self) -> Option<i64> {
+        self.certificate_seconds.get().map(|seconds| seconds())
     }
 
     /// The part of the cluster's data that this node has, if others may rely on it.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::Members;
@@ -15,6 +16,11 @@ use crate::error::Error;
 
 /// How long a node may take until it can lead, and then until it does.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a certificate has ended that has so many seconds left, if there is one.
+pub(super) fn has_ended(seconds: Option<i64>) -> bool {
+    seconds.is_some_and(|seconds| seconds < 0)
+}
 
 impl Members {
     /// Passes leadership to `to`, or to whom it suits best.
@@ -47,7 +53,7 @@ impl Members {
         }
     }
 
-    /// The node that answers and has caught up best.
+    /// The node that answers and has caught up best, of those with a valid certificate if there are any.
     pub(super) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if voters.is_empty() {
             return Err(Error::Conflict {
@@ -55,13 +61,15 @@ impl Members {
                 message: "there is no other voter that could lead".to_owned(),
             });
         }
-        let reachable = self.reachable_among(voters).await;
+        let asked = voters.iter().map(|id| async move { Some((*id, self.probe_member(*id).await.ok()?)) });
+        let reachable = join_all(asked).await.into_iter().flatten();
         let replication = self.node.metrics().replication.unwrap_or_default();
-        reachable.into_iter().max_by_key(|id| replication.get(id).copied().flatten()).ok_or_else(|| {
-            Error::Conflict {
-                code: "unreachable_successor",
-                message: format!("none of the voters {voters:?} answers, one of which would have to lead"),
-            }
+        let best = reachable.max_by_key(|(id, it)| {
+            (!has_ended(it.certificate_seconds), replication.get(id).copied().flatten())
+        });
+        best.map(|(id, _)| id).ok_or_else(|| Error::Conflict {
+            code: "unreachable_successor",
+            message: format!("none of the voters {voters:?} answers, one of which would have to lead"),
         })
     }
 
@@ -72,10 +80,19 @@ impl Members {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
             self.consensus.require_leadership()?;
-            self.probe_member(id).await.map_err(|error| Error::Conflict {
+            let successor = self.probe_member(id).await.map_err(|error| Error::Conflict {
                 code: "unreachable_successor",
                 message: format!("{error}, so it can't take over; start it first, or choose another node"),
             })?;
+            if has_ended(successor.certificate_seconds) && !has_ended(self.certificate_seconds()) {
+                return Err(Error::Conflict {
+                    code: "unreachable_successor",
+                    message: format!(
+                        "the certificate of node {id} has ended, so it can't take over; renew it first, or \
+                         choose another node"
+                    ),
+                });
+            }
             let (last_log_index, matched_index) = self.progress_of(id);
             let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
             // Entries that are purged would have to come as a snapshot.

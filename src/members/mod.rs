@@ -6,7 +6,8 @@
 //! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
 //! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
 //! 3. `changes`: a change as a whole, wherever it is asked for.
-//! 4. `founding`, `join_request`, `promotion`, `cards`, `feature_level` and `list`: the users of all that.
+//! 4. `founding`, `join_request`, `promotion`, `cards`, `certificate`, `feature_level` and `list`: the users
+//!    of all that.
 
 pub(crate) mod calls;
 pub mod changes;
@@ -19,6 +20,7 @@ pub mod status;
 pub(crate) mod voters;
 
 mod cards;
+mod certificate;
 mod client_addrs;
 mod feature_level;
 mod invitation;
@@ -46,6 +48,8 @@ pub struct Members {
     /// Held while the members are asked for their releases, and while there may be another one.
     joining: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
+    /// Tells the seconds until the certificate ends that this node shows to members, if it has one that does.
+    certificate_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set as long as this node is to ask for a vote once it has everything.
     promotion: Marker,
 }
@@ -61,6 +65,7 @@ impl Members {
             changing: tokio::sync::Mutex::new(()),
             joining: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
+            certificate_seconds: OnceLock::new(),
             promotion: Marker::of(&node.data, "seeks-vote"),
         });
         let weak = || Arc::downgrade(&members);

@@ -137,6 +137,13 @@ impl Links {
         (!all.is_empty()).then_some(move || all.iter().map(|tls| tls.days_left()).min().unwrap_or_default())
     }
 
+    /// Tells the seconds until the certificate ends that peers are shown, if that is in a file.
+    pub(super) fn peer_seconds_left(&self) -> Option<impl Fn() -> i64 + Send + Sync + use<>> {
+        let tls = self.peers.tls.clone()?;
+        // The node's own comes first.
+        Some(move || tls.expiries().first().map_or(i64::MAX, |own| own.seconds_left()))
+    }
+
     /// Takes files up again when they have changed, for as long as it is polled.
     pub(super) fn keep_up_to_date(&self) -> impl Future<Output = ()> + Send + use<> {
         keep_up_to_date(self.all().cloned().collect(), PAUSE)

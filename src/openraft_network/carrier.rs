@@ -4,6 +4,7 @@
 //! simulation replaces, by connections of its own.
 
 use hyper::{Request, Response};
+pub(super) use kvorum_tls::OWN_EXPIRED;
 
 use super::transport::{PeerBody, Purpose};
 

@@ -66,6 +66,8 @@ struct Inner {
     stand: Box<dyn Fn(bool) + Send + Sync>,
     /// True if it is not to lead.
     has_renounced: AtomicBool,
+    /// True while it leaves elections to others. Locked while `stand` is told, so that the last word counts.
+    stands_back: Mutex<bool>,
     /// The cluster that counts this node among its members while it belongs to none, and when
     /// that was last heard.
     claimed: Mutex<Option<(ClusterId, Instant)>>,
@@ -91,6 +93,7 @@ impl Suffrage {
             runtime,
             stand: Box::new(stand),
             has_renounced: AtomicBool::new(false),
+            stands_back: Mutex::new(false),
             claimed: Mutex::new(None),
         };
         let this = Self { inner: Arc::new(inner) };
@@ -146,7 +149,7 @@ impl Suffrage {
                 return;
             }
             // Also if it can't be noted below: the log itself says so.
-            (this.inner.stand)(!this.has_renounced());
+            this.tell_raft();
             tracing::info!("this node has caught up and votes from now on");
             if let Err(error) = this.inner.data.has_caught_up() {
                 tracing::warn!(%error, "that this node has caught up can't be noted; the next start looks again");
@@ -158,7 +161,21 @@ impl Suffrage {
     /// its vote, which rests on its log.
     pub fn renounce(&self, renounces: bool) {
         self.inner.has_renounced.store(renounces, Ordering::SeqCst);
-        (self.inner.stand)(!renounces && self.may_vote().is_ok());
+        self.tell_raft();
+    }
+
+    /// Keeps the node from standing for election as long as it `stands_back`, for others are fitter to lead.
+    pub fn stand_back(&self, stands_back: bool) {
+        let before = std::mem::replace(&mut *self.inner.stands_back.lock(), stands_back);
+        if before != stands_back {
+            self.tell_raft();
+        }
+    }
+
+    /// Lets the node stand for election unless something is against it.
+    fn tell_raft(&self) {
+        let stands_back = self.inner.stands_back.lock();
+        (self.inner.stand)(!*stands_back && self.may_lead().is_ok());
     }
 
     fn has_renounced(&self) -> bool {
@@ -348,6 +365,22 @@ mod tests {
         assert!(matches!(life.suffrage.may_lead(), Err(Refusal::Damaged)));
         life.suffrage.renounce(false);
         assert!(life.stands.load(Ordering::SeqCst) && life.suffrage.may_lead().is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_node_that_stands_back_votes_and_stands_again_when_nothing_else_is_against_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let life = Life::begin(dir.path(), None);
+        life.join(None);
+        let stands = || life.stands.load(Ordering::SeqCst);
+        life.suffrage.stand_back(true);
+        life.suffrage.renounce(false);
+        assert!(life.votes() && !stands());
+        life.suffrage.renounce(true);
+        life.suffrage.stand_back(false);
+        assert!(!stands());
+        life.suffrage.renounce(false);
+        assert!(stands());
     }
 
     #[tokio::test]

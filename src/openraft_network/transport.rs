@@ -111,6 +111,11 @@ impl CallError {
         }
     }
 
+    /// True if the peer is there, and takes no connection since this node's certificate has ended.
+    pub fn is_for_ended_certificate(&self) -> bool {
+        matches!(self, Self::Unreachable { reason, .. } if reason == super::carrier::OWN_EXPIRED)
+    }
+
     /// The stable code of the peer's refusal, if it was one and has any.
     pub fn code(&self) -> Option<&str> {
         if let Self::Refused { code, .. } = self { code.as_deref() } else { None }

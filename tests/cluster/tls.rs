@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -13,6 +14,8 @@ use hyper_util::rt::TokioIo;
 use kvorum::config::Options;
 use kvorum_certs::{Authority, Certified, Role, Subject};
 use kvorum_tls::{AnyServer, HTTP_1, PEER_PROTOCOL};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -75,6 +78,18 @@ impl Certificates {
         let hosts = ["127.0.0.1".to_owned()];
         let subject = Subject { name: "member", hosts: &hosts, days: 0, ..Subject::default() };
         self.authority.issue(&subject, Role::Member).unwrap()
+    }
+
+    /// Writes `peer-ID.pem` with a key and a certificate for a member, which lasts so many seconds.
+    fn issue_to_peer(&self, id: u64, seconds: i64) -> PathBuf {
+        let Certified { certificate, key } = self.authority.certified();
+        let issuer = Issuer::from_ca_cert_pem(&certificate, KeyPair::from_pem(&key).unwrap()).unwrap();
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.extended_key_usages = vec![ServerAuth, ClientAuth];
+        params.not_after = time::OffsetDateTime::now_utc() + time::Duration::seconds(seconds);
+        let (key, path) = (KeyPair::generate().unwrap(), self.path(&format!("peer-{id}.pem")));
+        fs::write(&path, params.signed_by(&key, &issuer).unwrap().pem() + &key.serialize_pem()).unwrap();
+        path
     }
 
     /// Writes the authority and a certificate for a client into a folder, by the names that `kvorum cert`
@@ -400,4 +415,88 @@ async fn a_node_with_a_certificate_of_strangers_is_kept_out() {
     cluster.node(3).start().await;
     cluster.settle().await;
     assert_eq!(cluster.get(3, "a", "local").await.as_deref(), Some("1"));
+}
+
+/// Three nodes, each with a certificate for peers of its own, which lasts for days.
+async fn with_own_certificates(certificates: &Certificates) -> TestCluster {
+    let mut cluster = certificates.cluster().start(0).await;
+    for id in 1..=3 {
+        let (file, options) = (certificates.issue_to_peer(id, 300_000), cluster.options_mut());
+        (options.peer_cert_file, options.peer_key_file) = (Some(file.clone()), Some(file));
+        options.peer_trusted_ca_file = Some(certificates.path("ca.pem"));
+        // An election that comes by chance would cost the connections that these tests are about.
+        (options.election_timeout_min_ms, options.election_timeout_max_ms) = (Some(2_000), Some(3_000));
+        cluster.add_node(id).await;
+    }
+    let voters: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.addr(id))).collect();
+    cluster.http.post(cluster.addr(1), "/init", &json!(voters)).await.ok();
+    cluster.settle().await;
+    cluster
+}
+
+/// Gives these nodes certificates that end soon, and waits until they have.
+async fn end_certificates(certificates: &Certificates, cluster: &TestCluster, ids: &[u64]) {
+    let mut written: Option<Instant> = None;
+    eventually("the certificates have ended", async || {
+        let mut days = Vec::new();
+        for id in ids {
+            days.push(cluster.status(*id).await.certificate_days);
+        }
+        // A node takes none that has ended before it looks.
+        if written.is_none_or(|then| then.elapsed().as_secs() > 7) {
+            for (id, _) in ids.iter().zip(&days).filter(|(_, days)| **days > Some(0)) {
+                certificates.issue_to_peer(*id, 6);
+            }
+            written = Some(Instant::now());
+        }
+        if days.iter().all(|days| *days < Some(0)) { Ok(()) } else { Err(format!("{days:?}")) }
+    })
+    .await;
+}
+
+/// Waits until the leader says that its certificate has ended and it goes on.
+async fn goes_on(cluster: &TestCluster, leader: u64) {
+    eventually("the leader says that it goes on", async || {
+        let log = cluster.nodes[&leader].log();
+        if log.contains("certificate has ended, and it goes on") { Ok(()) } else { Err(log) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_certificate_has_ended_hands_over_once_a_majority_has_valid_ones() {
+    let certificates = Certificates::new("a cluster");
+    let mut cluster = with_own_certificates(&certificates).await;
+    let leader = cluster.leader().await;
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    cluster.node(others[0]).kill();
+    end_certificates(&certificates, &cluster, &[leader]).await;
+    goes_on(&cluster, leader).await;
+
+    // It takes no connection of the old leader's.
+    cluster.node(others[0]).start().await;
+    let next = cluster.leader_among(&others).await;
+    assert_ne!(next, leader);
+    cluster.put(others[0], "a", "1").await.ok();
+
+    certificates.issue_to_peer(leader, 300_000);
+    cluster.settle().await;
+    assert_eq!(cluster.get(leader, "a", "local").await.as_deref(), Some("1"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_certificate_has_ended_goes_on_where_no_other_could_reach_a_majority() {
+    let certificates = Certificates::new("a cluster");
+    let cluster = with_own_certificates(&certificates).await;
+    let leader = cluster.leader().await;
+    let ended = cluster.other_than(leader);
+    end_certificates(&certificates, &cluster, &[ended]).await;
+    let to_ended = json!({ "to": ended });
+    let refused = cluster.http.post(cluster.addr(leader), "/v1/leader/transfer", &to_ended).await;
+    refused.error(409, "unreachable_successor");
+
+    end_certificates(&certificates, &cluster, &[leader]).await;
+    goes_on(&cluster, leader).await;
+    cluster.put(leader, "a", "1").await.ok();
+    assert_eq!(cluster.status(leader).await.role, "leader");
 }

@@ -180,6 +180,9 @@ pub(crate) fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
+/// The reason that [`refused_certificate`](crate::refused_certificate) gives when this node's has ended.
+pub const OWN_EXPIRED: &str = "this node's certificate has expired; renew it";
+
 /// The meaning of an alert with which a member has ended a handshake.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
 pub(crate) fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
@@ -189,7 +192,7 @@ pub(crate) fn explain_alert(alert: AlertDescription) -> Option<&'static str> {
             "it does not know the authority that signed this node's certificate; add that to its file of \
              authorities"
         }
-        AlertDescription::CertificateExpired => "this node's certificate has expired; renew it",
+        AlertDescription::CertificateExpired => OWN_EXPIRED,
         AlertDescription::CertificateRevoked => {
             "this node's certificate was revoked; give this node a new one"
         }

@@ -33,7 +33,7 @@ mod tls;
 mod verify;
 
 pub use accept::{Accepted, Acceptor, Policy};
-pub use cause::Cause;
+pub use cause::{Cause, OWN_EXPIRED};
 pub use connect::{ConnectError, Connector, refused_certificate};
 pub use files::{Error, Expiry, Files, Owner};
 pub use kvorum_client_tls::{AnyServer, provider};
