@@ -132,6 +132,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         grpc: grpc_options(config, connections),
         runtime: etcd_runtime.handle(),
     };
+    service.show_openings(listeners.reach()?);
     let servers = Servers::start(listeners, &behind)?;
     let grpc_addr = servers.grpc_addr().map(tracing::field::display);
     let (cluster, limits) = (service.cluster_id(), &config.limits);

@@ -62,6 +62,7 @@ add('way.', {
   NOSPACE: ['Node {id} is out of space. Delete keys, then compact up to the revision that this prints.', '节点 {id} 空间不足。请删除键，再压缩到该命令输出的修订号。'],
   CORRUPT: ['The CORRUPT alarm of node {id} stops all reads and writes. Disarm it once the data is sound.', '节点 {id} 的 CORRUPT 告警已停止所有读写。确认数据无误后请解除。'],
   disk: ['Node {id} has {free} of disk space left. Below {reserve}, no data can be added.', '节点 {id} 磁盘剩余 {free}，低于 {reserve} 时无法新增数据。'],
+  open: ['{n|Node|Nodes} {ids} {n|is|are} open: {reason}', '节点 {ids} 处于开放状态：{reason}'],
   certificate: ['The certificate of node {id} has {days} {days|day|days} left. Replace it; no restart is needed.', '节点 {id} 的证书剩余 {days} 天。请替换，无需重启。'],
 });
 
@@ -115,6 +116,13 @@ kvorum backup create before.backup --consistency local --endpoints ${left.addr}
 kvorum serve --id ${next} --http-addr NEW-HOST${port} --data-dir /var/lib/kvorum \\
     --cluster-secret-file /etc/kvorum/secret\n# anywhere\nkvorum member replace ${id} NEW-HOST${port}`);
     }
+  }
+
+  // Nodes that are open in the same way have the same words for it.
+  const open = members.flatMap(({ id, status }) => (status?.open ?? []).map((one) => ({ id, ...one })));
+  for (const [words, { message, command }] of new Map(open.map((one) => [one.message + one.command, one]))) {
+    const ids = open.filter((one) => one.message + one.command === words).map(({ id }) => id);
+    tell('warn', 'open', { id: words, ids: ids.join(', '), n: ids.length, reason: message }, command);
   }
 
   const told = (name) => texts.map((text) => figure(text, `kvorum_backup_${name}`)).filter((value) => value !== null);

@@ -12,6 +12,7 @@ use super::StartError;
 use crate::config::{Config, Entrance, ListenAddr};
 use crate::etcd_api::Door;
 use crate::network;
+use crate::service::Reach;
 
 /// The bound listeners of a node, at least one of them for other members.
 pub(super) struct Listeners {
@@ -77,6 +78,22 @@ impl Listeners {
         self.peers.first().map_or_else(|| self.http_addr(), TcpListener::local_addr)
     }
 
+    /// All ports, but for those that answer nothing but probes.
+    pub(super) fn reach(&self) -> io::Result<Reach> {
+        let all =
+            |ports: &[TcpListener]| ports.iter().map(TcpListener::local_addr).collect::<Result<Vec<_>, _>>();
+        let clients = all(self.http.as_slice())?;
+        let peers = if self.peers.is_empty() { clients.clone() } else { all(&self.peers)? };
+        let mut reach = Reach { clients, plain_clients: Vec::new(), peers };
+        for listener in self.grpc.iter().filter(|listener| !listener.only_probes) {
+            if let Door::Port(port) = &listener.door {
+                let kind = if listener.speaks_tls { &mut reach.clients } else { &mut reach.plain_clients };
+                kind.push(port.local_addr()?);
+            }
+        }
+        Ok(reach)
+    }
+
     /// The first port at which clients of etcd are served.
     pub(super) fn grpc_addr(&self) -> io::Result<Option<SocketAddr>> {
         let ports = self.grpc.iter().filter(|listener| !listener.only_probes);
@@ -117,6 +134,19 @@ fn listen(addr: &str) -> Result<TcpListener, StartError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_port_but_those_for_probes_counts_for_those_who_are_served_there() {
+        let any = "127.0.0.1:0";
+        let grpc = [(true, false), (false, false), (false, true)]
+            .map(|(tls, probes)| port(any, tls, probes).unwrap());
+        let mut listeners = Listeners { http: listen(any).ok(), peers: Vec::new(), grpc: grpc.into() };
+        let Reach { clients, plain_clients, peers } = listeners.reach().unwrap();
+        assert_eq!(clients, [listeners.http_addr().unwrap(), listeners.grpc_addr().unwrap().unwrap()]);
+        assert_eq!((plain_clients.len(), &peers[..]), (1, &clients[..1]));
+        listeners.peers.push(listen(any).unwrap());
+        assert_eq!(listeners.reach().unwrap().peers, [listeners.peer_addr().unwrap()]);
+    }
 
     #[test]
     fn a_socket_that_nobody_answers_is_replaced_and_nothing_else() {

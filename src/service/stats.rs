@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::openings::Reach;
 use super::prefix_load::Heat;
 use crate::error::Error;
 use crate::metrics::{Counter, Figures, Histogram};
@@ -23,6 +24,8 @@ pub(super) struct Stats {
     pub(super) more_figures: OnceLock<MoreFigures>,
     /// Tells the days until a certificate of the node ends.
     pub(super) certificate_days: OnceLock<CertificateDays>,
+    /// The places at which the node listens.
+    pub(super) reach: OnceLock<Reach>,
 }
 
 /// Adds figures to those of the service.
@@ -71,6 +74,7 @@ impl Stats {
             heat: Heat::new(tokio::time::Instant::now()),
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
+            reach: OnceLock::new(),
         }
     }
 

@@ -124,6 +124,7 @@ impl Service {
             damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
             superseded: self.node.transport.contacts().departed(),
+            open: self.openings(),
         }
     }
 

@@ -131,6 +131,7 @@ const TROUBLES = [
   [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
   [{ certificate_days: 1 }, {}, 'The certificate of node 2 has 1 day left.', 'kvorum cert --node kv2=127.0.0.1'],
   [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum del'],
+  [{ open: [{ way: 'w', message: 'all may', command: 'kvorum auth enable' }] }, {}, 'Node 2 is open: all may', 'kvorum auth enable'],
   [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list'],
 ];
 

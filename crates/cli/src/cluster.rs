@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, or_dash};
+use crate::status::warnings;
 use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
@@ -334,7 +335,15 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     client.init(&args.voters).await?;
     let voters = args.voters.len().max(1);
     let text = format!("a cluster of {voters} {} is formed", if voters == 1 { "voter" } else { "voters" });
-    io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))
+    // The cluster is there, whether or not it tells more.
+    let members = client.members().await.map(|told| told.members).unwrap_or_default();
+    let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
+    io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))?;
+    io.out.flush()?;
+    for warning in warnings(statuses.iter().map(|status| (status.node_id, &status.open[..]))) {
+        io.note(&warning);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

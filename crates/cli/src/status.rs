@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use futures_util::future::join_all;
-use kvorum_client::{Alarm, Client, Error, Member, Members, NodeRole, NodeStatus};
+use kvorum_client::{Alarm, Client, Error, Member, Members, NodeRole, NodeStatus, Opening};
 use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
@@ -59,6 +59,8 @@ struct Node {
     rebuilt_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     superseded: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    open: Vec<Opening>,
     error: Option<String>,
 }
 
@@ -142,7 +144,24 @@ fn print(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
     for Alarm { member_id, alarm } in &overview.alarms {
         io.line(&format!("the alarm {alarm} of member {member_id} is raised"))?;
     }
-    Ok(())
+    let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.open[..])));
+    warnings(open).iter().try_for_each(|warning| io.line(warning))
+}
+
+/// Tells each way in which these nodes are open once, with its command on a line of its own.
+pub(crate) fn warnings<'a>(nodes: impl Iterator<Item = (u64, &'a [Opening])>) -> Vec<String> {
+    let mut found: Vec<(&Opening, Vec<String>)> = Vec::new();
+    for (id, opening) in nodes.flat_map(|(id, open)| open.iter().map(move |opening| (id, opening))) {
+        match found.iter_mut().find(|(known, _)| *known == opening) {
+            Some((_, ids)) => ids.push(id.to_string()),
+            None => found.push((opening, vec![id.to_string()])),
+        }
+    }
+    let told = found.into_iter().map(|(Opening { message, command, .. }, ids)| {
+        let (nodes, are) = if ids.len() == 1 { ("node", "is") } else { ("nodes", "are") };
+        format!("warning: {nodes} {} {are} open: {message}:\n  {command}", ids.join(", "))
+    });
+    told.collect()
 }
 
 /// The members as a node sees them that has a leader, or else as the first one does that answers:
@@ -239,6 +258,7 @@ fn from_status(status: NodeStatus) -> Node {
         damage: status.damage,
         rebuilt_ms: status.rebuilt_ms,
         superseded: status.superseded,
+        open: status.open,
         error: None,
     }
 }

@@ -121,6 +121,20 @@ pub struct NodeStatus {
     pub rebuilt_ms: Option<u64>,
     /// How another cluster was made of what a member had, which has left this one; absent if none is known.
     pub superseded: Option<String>,
+    /// The ways in which it is open to strangers beyond its own machine.
+    #[serde(default)]
+    pub open: Vec<Opening>,
+}
+
+/// A way in which a node is open to strangers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opening {
+    /// `members`, `plain_text` or `no_authentication`.
+    pub way: String,
+    /// The danger, and how to end it.
+    pub message: String,
+    /// The command for that.
+    pub command: String,
 }
 
 /// One member, as the node that answers sees it.

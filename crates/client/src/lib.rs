@@ -62,7 +62,7 @@ pub use alarm::{Alarm, Alarms, Disarmed};
 pub use backup::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Backup, TestRestore};
 pub use batch::BatchAnswer;
 pub use builder::{Builder, Client, DEFAULT_TIMEOUT};
-pub use cluster::{LogId, Member, MemberRole, Members, NodeRole, NodeStatus, Snapshot, VersionInfo};
+pub use cluster::{LogId, Member, MemberRole, Members, NodeRole, NodeStatus, Opening, Snapshot, VersionInfo};
 pub use compact::Compacted;
 pub use error::Error;
 pub use history::{Agreement, History, HistoryOptions, KeyVersion};

@@ -21,7 +21,7 @@ async fn run(steps: Vec<Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
 
 #[tokio::test]
 async fn commands_send_one_call_each_and_confirm_it() {
-    let cases: [(&[&str], &str, &str, &str); 6] = [
+    let cases: [(&[&str], &str, &str, &str); 4] = [
         (
             &["member", "promote", "4"],
             r#"{"id":4,"role":"voter"}"#,
@@ -41,18 +41,28 @@ async fn commands_send_one_call_each_and_confirm_it() {
             r#"POST /v1/leader/transfer {"to":2}"#,
             "{\"leader_id\":2}\n",
         ),
-        (&["init"], "\"Ok\"", "POST /init []", "a cluster of 1 voter is formed\n"),
-        (
-            &["init", "1=a:1", "2=b:1"],
-            "\"Ok\"",
-            r#"POST /init [[1,"a:1"],[2,"b:1"]]"#,
-            "a cluster of 2 voters is formed\n",
-        ),
     ];
     for (line, answer, call, shown) in cases {
         let (exit, captured, sent) = run(vec![Step::reply(200, answer)], line).await;
         assert_eq!((exit, captured.out(), sent), (Exit::Done, shown, vec![call.to_owned()]), "{line:?}");
     }
+}
+
+#[tokio::test]
+async fn init_forms_a_cluster_and_warns_if_that_is_open() {
+    let open = r#"{"members":[{"id":1,"addr":"a:1","role":"voter","status":{"node_id":1,"version":"1",
+        "addr":"a:1","role":"leader","term":1,"revision":1,
+        "open":[{"way":"w","message":"all may","command":"close it"}]}}]}"#;
+    let steps = vec![Step::reply(200, "\"Ok\""), Step::reply(200, open)];
+    let (exit, captured, sent) = run(steps, &["init"]).await;
+    assert_eq!((exit, captured.out()), (Exit::Done, "a cluster of 1 voter is formed\n"));
+    assert_eq!(sent, ["POST /init []", "GET /v1/members "]);
+    assert_eq!(captured.err(), "warning: node 1 is open: all may:\n  close it\n");
+
+    let steps = vec![Step::reply(200, "\"Ok\""), Step::error(401, "unauthorized")];
+    let (exit, captured, sent) = run(steps, &["init", "1=a:1", "2=b:1"]).await;
+    assert_eq!((exit, captured.out(), captured.err()), (Exit::Done, "a cluster of 2 voters is formed\n", ""));
+    assert_eq!(sent[0], r#"POST /init [[1,"a:1"],[2,"b:1"]]"#);
 }
 
 #[tokio::test]

@@ -133,6 +133,20 @@ async fn certificates_have_a_column_where_there_are_any() {
 }
 
 #[tokio::test]
+async fn a_way_in_which_nodes_are_open_is_told_once_with_its_command_and_does_not_fail() {
+    let mut told = members(Some(1));
+    let open = json!([{ "way": "w", "message": "all may", "command": "close it" }]);
+    told["members"][0]["status"]["open"] = open.clone();
+    told["members"][1]["status"] = told["members"][0]["status"].clone();
+    let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
+    assert_eq!(exit, Exit::Done);
+    let out = captured.out();
+    assert!(out.ends_with("\nwarning: nodes 1, 2 are open: all may:\n  close it\n"), "{out}");
+    let (_, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
+    assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap()["nodes"][0]["open"], open);
+}
+
+#[tokio::test]
 async fn damaged_data_is_told_once_and_fails() {
     let mut told = members(Some(1));
     let differ = "the members' data differs at revision 7";
