@@ -81,10 +81,6 @@ impl Links {
                 Some(_) if side.allows_plain_text => {
                     tracing::warn!(party, "plain text is spoken as well as TLS, until that is switched off");
                 }
-                Some(tls) if party == "peers" && !tls.settings().requires_client_cert && !has_secret => {
-                    let advice = "set peer_trusted_ca_file, or a cluster secret at least";
-                    tracing::warn!("whoever reaches this node may speak as a member; {advice}");
-                }
                 Some(_) | None => {}
             }
         }

@@ -46,16 +46,17 @@ impl Reach {
                 command: command.to_owned(),
             });
         };
-        if is_beyond_loopback(&self.peers) {
-            if !has_secret && peers.trusted_ca_file.is_none() {
+        if is_beyond_loopback(&self.peers) && !security.proves_members() {
+            let message = "strangers can still pass for nodes; once all nodes have changed over, end that";
+            if has_secret {
+                tell("members", message, "kvorum serve … --cluster-secret-optional=false");
+            } else if peers.trusted_ca_file.is_some() {
+                tell("members", message, "kvorum serve … --peer-allow-plaintext=false");
+            } else {
                 let message = "nodes prove nothing to each other, so a stranger on the network can pass for \
                                one; make a secret, put it into the data folder of each node, and restart \
-                               them";
+                               them together";
                 tell("members", message, "(umask 077; openssl rand -hex 32 >secret)");
-            } else if peers.allows_plaintext {
-                let message =
-                    "nodes are let in without TLS too; once all have changed over, start each without that";
-                tell("members", message, "kvorum serve … --peer-allow-plaintext=false");
             }
         }
         let plain = "data and passwords of clients cross the network in the clear";
@@ -179,8 +180,15 @@ mod tests {
         }
         assert_eq!(commands(&wide, true, |_| {}), [secret, cert]);
         assert_eq!(commands(&Reach { clients: Vec::new(), ..wide.clone() }, false, |_| {}), [secret]);
-        let with_secret = commands(&wide, false, |it| it.cluster_secret = Some(Secret::from("s".to_owned())));
-        assert_eq!(with_secret, [cert, "kvorum auth enable --cluster-secret-file FILE"]);
+        let with_secret = |is_optional| {
+            commands(&wide, false, |it| {
+                (it.cluster_secret, it.cluster_secret_optional) =
+                    (Some(Secret::from("s".to_owned())), is_optional);
+            })
+        };
+        let enable = "kvorum auth enable --cluster-secret-file FILE";
+        assert_eq!(with_secret(false), [cert, enable]);
+        assert_eq!(with_secret(true), ["kvorum serve … --cluster-secret-optional=false", cert, enable]);
 
         assert!(commands(&wide, false, verified).is_empty(), "certificates tell who calls");
         let unverified = commands(&wide, false, |it| {
