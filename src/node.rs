@@ -30,7 +30,8 @@ use self::servers::{Behind, Servers};
 use self::tls::Links;
 use crate::command::place_of;
 use crate::config::{Config, ConsoleMode};
-use crate::edge::descriptors::{self, Connections, Shares};
+use crate::edge::connections::Connections;
+use crate::edge::descriptors::{self, Shares};
 use crate::edge::origins::Origins;
 use crate::error::StorageError;
 use crate::etcd_api::services::{self, Context};
@@ -75,7 +76,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         claim_restored(&config.data_dir, config.id)?;
     }
     let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
-    let links = Links::load(config, &data, connections.most())?;
+    let links = Links::load(config, &data)?;
     let runtime = threads("kvorum-raft", config.raft.raft_workers)?;
     runtime.block_on(rebuild::begin(config, &data, &links))?;
     let listeners = Listeners::bind(config)?;
@@ -95,6 +96,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let token = operator_token()?;
     data.write_operator_token(&token)?;
     service.trust_operator(token);
+    connections.keep_by(&service, service.gate.refusals.clone());
 
     let origins = Arc::new(origins(config));
     let with_consoles = with_consoles(&origins, config, &service);
@@ -294,12 +296,12 @@ fn shares(config: &Config) -> Result<Shares, StartError> {
         return Err(StartError::OpenFiles { limit, least });
     }
     let shares = Shares::of(limit, threads);
-    let Shares { clients, peers, .. } = shares;
+    let Shares { clients, spare, .. } = shares;
     if limit < descriptors::AMPLE {
         let advice = "further connections are refused; raise `ulimit -n` to 65536 where many clients connect";
-        tracing::warn!(limit, clients, peers, "few files may be open: {advice}");
+        tracing::warn!(limit, clients, spare, "few files may be open: {advice}");
     } else {
-        tracing::info!(limit, clients, peers, "files that may be open, and connections among them");
+        tracing::info!(limit, clients, spare, "files that may be open, and connections among them");
     }
     Ok(shares)
 }

@@ -6,6 +6,8 @@
 /// A bound that may refuse a call. The call was not carried out then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bound {
+    /// The connections and calls of those who have proven nothing.
+    Strangers,
     /// The requests in flight at one front.
     Requests,
     /// The bytes of requests and answers in flight, or a caller's share of them.
@@ -36,7 +38,8 @@ pub enum Bound {
 
 impl Bound {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
+        Self::Strangers,
         Self::Requests,
         Self::Memory,
         Self::Places,
@@ -55,6 +58,7 @@ impl Bound {
     /// The name, and what a node has when the bound is reached.
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
+            Self::Strangers => ("strangers", "too many calls of callers who have not logged in"),
             Self::Requests => ("requests", "too many requests in flight"),
             Self::Memory => ("memory", "too many bytes in flight, or this caller's take too much of them"),
             Self::Places => ("places", "too many calls in progress"),

@@ -78,7 +78,14 @@ impl Visits {
         let call = if of.log.is_some() { call() } else { Cow::default() };
         let call = if cut(&call).len() < call.len() { Cow::Owned(cut(&call).to_owned()) } else { call };
         let line = Line { time, from, front: front.name, call, ..Line::default() };
-        let state = State { line, place: None, takes_place: !front.streams, goes_on: false, is_over: false };
+        let state = State {
+            line,
+            place: None,
+            uploaded: 0,
+            takes_place: !front.streams,
+            goes_on: false,
+            is_over: false,
+        };
         let state = Mutex::new(state);
         Arc::new(Visit { of, begun: Instant::now(), streams: front.streams, state })
     }
@@ -121,6 +128,8 @@ struct State {
     line: Line,
     /// The user's place, until the answer is made.
     place: Option<UserPermit>,
+    /// The bytes that the place holds for a body on its way.
+    uploaded: usize,
     /// Whether it takes a place: neither a stream does nor what waits for others.
     takes_place: bool,
     /// Whether its answer is a stream that has yet to begin.
@@ -138,11 +147,40 @@ impl Visit {
         if self.of.log.is_some() {
             state.line.touch(author, request);
         }
+        if self.of.shares.is_none() {
+            return Ok(());
+        }
+        // The request itself counts now, instead of the form in which it came.
+        if std::mem::take(&mut state.uploaded) > 0
+            && let Some(place) = &mut state.place
+        {
+            place.release();
+        }
+        self.hold(&mut state, author, request.bytes())
+    }
+
+    /// Takes note of `bytes` more of a body that `author` sends, so that an upload counts while it stalls.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] when the user has too much in flight.
+    pub fn note_upload(&self, author: &Author, bytes: usize) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        if self.of.log.is_some() {
+            state.line.name(Some(author));
+        }
+        let Some(shares) = &self.of.shares else { return Ok(()) };
+        // In JSON, a request that fits may take more on its way.
+        state.uploaded = state.uploaded.saturating_add(bytes).min(shares.max_bytes);
+        let uploaded = state.uploaded;
+        self.hold(&mut state, Some(author), uploaded)
+    }
+
+    /// Has the request hold a place of its user, and `bytes` at least.
+    fn hold(&self, state: &mut State, author: Option<&Author>, bytes: usize) -> Result<(), Error> {
         if let (Some(shares), Some(Author::User { name, at: _ })) = (&self.of.shares, author)
             && state.takes_place
             && !state.is_over
         {
-            let bytes = request.bytes();
             match &mut state.place {
                 Some(place) => {
                     if !place.holds(bytes) {

@@ -20,11 +20,15 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use super::MAX_STREAMED_BYTES;
+use super::envelope::Envelope;
 use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
+use crate::edge::connections::{Pass, Standing};
 use crate::edge::inflight::{Held, InflightBytes};
+use crate::edge::pool::Permit;
 use crate::edge::refusals::Refusals;
+use crate::edge::visits::Visit;
 
 /// Of the bytes of a call, so many are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;
@@ -85,12 +89,13 @@ impl CallBytes {
 ///
 /// The frames that come for a request that was dropped would count among the small frames of the
 /// connection that were not read yet, for as long as that lasts, and end it when there are too many:
-/// after some calls that were refused, or streams that ended while their clients went on sending.
-pub(super) struct ReadOn<B: HttpBody<Data = Bytes> + Send + Unpin + 'static>(Option<B>);
+/// after some calls that were refused, or streams that ended while their clients went on sending. A
+/// stranger's keeps its place meanwhile, and ends when it has to make room.
+pub(super) struct ReadOn<B: HttpBody<Data = Bytes> + Send + Unpin + 'static>(Option<B>, Option<Arc<Pass>>);
 
 impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> ReadOn<B> {
-    pub(super) fn new(body: B) -> Self {
-        Self(Some(body))
+    pub(super) fn new(body: B, pass: Option<Arc<Pass>>) -> Self {
+        Self(Some(body), pass)
     }
 }
 
@@ -125,8 +130,58 @@ impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> Drop for ReadOn<B> {
             && let Ok(runtime) = Handle::try_current()
         {
             let rest = async move { while let Some(Ok(_)) = body.frame().await {} };
-            runtime.spawn(tokio::time::timeout(UNDER_WAY, rest));
+            let rest = tokio::time::timeout(UNDER_WAY, rest);
+            match self.1.take() {
+                None => drop(runtime.spawn(rest)),
+                Some(pass) => drop(runtime.spawn(async move {
+                    tokio::select! {
+                        biased;
+                        () = pass.displaced() => {}
+                        _ = rest => {}
+                    }
+                })),
+            }
         }
+    }
+}
+
+/// The count of a body for its caller: among strangers, or against the limits of its user.
+#[derive(Debug, Default)]
+pub(super) struct Upload {
+    standing: Option<Standing>,
+    visit: Option<Arc<Visit>>,
+    /// The place of a call in JSON, which the interceptor sees only once it has arrived.
+    pub(super) place: Option<Permit>,
+}
+
+impl Upload {
+    /// The count for the call of `envelope`, if its caller has one.
+    ///
+    /// # Errors
+    /// When its user has too much in flight.
+    pub(super) fn of(envelope: &Envelope) -> Result<Option<Self>, Status> {
+        if envelope.pass().is_none() && envelope.visit.is_none() {
+            return Ok(None);
+        }
+        let upload = Self { standing: envelope.standing.clone(), visit: envelope.visit.clone(), place: None };
+        upload.note(0).map(|()| Some(upload))
+    }
+
+    fn note(&self, bytes: usize) -> Result<(), Status> {
+        match (&self.standing, &self.visit) {
+            (Some(Standing::Stranger(pass)), _) if bytes > 0 => pass.grow(bytes),
+            (Some(Standing::Known { author, .. }), Some(visit)) => visit.note_upload(author, bytes)?,
+            (Some(_) | None, _) => {}
+        }
+        Ok(())
+    }
+}
+
+impl Meter for Upload {
+    type Error = StdError;
+
+    fn count(&mut self, data: &[u8]) -> Result<(), StdError> {
+        self.note(data.len()).map_err(|status| Refusal(status).into())
     }
 }
 

@@ -6,15 +6,17 @@
 //! way in: the field gets the name of another one that requests do not have. Both names are
 //! equally long, so that the tables of fields that client and server keep stay alike.
 //!
-//! Nothing else is changed, and nothing is held back but a head that has not arrived whole.
+//! Nothing else is changed. Strangers' bytes come here before anything else looks at them, so all is bounded:
+//! no more is held back than one frame and one read, few fields of a head are looked at, and no long name is
+//! decoded. The reader also says how many heads may pass before other tasks have their turn.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
-use hyper::http::uri::Authority;
 use tokio::io::{AsyncRead, ReadBuf};
+use tonic::codegen::http::uri::Authority;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -22,6 +24,12 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
 /// The longest frame that the server takes, besides its head.
 const MAX_FRAME_BYTES: usize = 16 << 10;
+/// The most that is read at a time behind a frame that has not arrived whole.
+const READ_BYTES: usize = 4 << 10;
+/// The fields of a head that are looked at. Those with a colon come first, and are five at most.
+const MAX_FIELDS: usize = 8;
+/// The longest `:authority` that is looked at. A client may name all its endpoints there.
+const MAX_AUTHORITY_BYTES: usize = 4 << 10;
 /// The type of the frames that begin a request.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
@@ -39,25 +47,38 @@ const RENAMED: [(u8, u8); 2] = [(0x40 | 0x01, 0x40 | 0x37), (0x80 | 0x01, 0x80 |
 #[derive(Debug, Default)]
 pub(super) struct Lenient {
     frames: Frames,
-    /// The beginning of a frame, after `ready` bytes that may go on.
+    /// The bytes that wait for their frame's end or their turn, after `ready` bytes that may go on.
     held: BytesMut,
     ready: usize,
 }
 
 impl Lenient {
-    /// Reads from `stream` as that would by itself.
+    /// Reads from `stream` as that would by itself, but no more than `heads` of requests, which are counted
+    /// down. At zero the task is woken to try again.
     pub(super) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
+        heads: &mut usize,
     ) -> Poll<io::Result<()>> {
         loop {
+            if self.ready == 0 {
+                self.ready = self.frames.pass(&mut self.held, heads);
+            }
             if self.ready > 0 {
                 let now = self.held.split_to(self.ready.min(buffer.remaining()));
                 buffer.put_slice(&now);
                 self.ready -= now.len();
+                if self.held.is_empty() {
+                    // An idle connection keeps no memory here.
+                    self.held = BytesMut::new();
+                }
                 return Poll::Ready(Ok(()));
+            }
+            if *heads == 0 {
+                context.waker().wake_by_ref();
+                return Poll::Pending;
             }
             if self.held.is_empty() {
                 let before = buffer.filled().len();
@@ -65,20 +86,21 @@ impl Lenient {
                 let Some(new) = buffer.filled_mut().get_mut(before..).filter(|new| !new.is_empty()) else {
                     return Poll::Ready(Ok(()));
                 };
-                let passed = self.frames.pass(new);
+                let passed = self.frames.pass(new, heads);
                 self.held.extend_from_slice(new.get(passed..).unwrap_or_default());
                 buffer.set_filled(before + passed);
                 if passed > 0 {
                     return Poll::Ready(Ok(()));
                 }
             } else {
-                let mut more = [0; 4 << 10];
+                let mut more = [0; READ_BYTES];
                 let mut more = ReadBuf::new(&mut more);
                 ready!(Pin::new(&mut *stream).poll_read(context, &mut more))?;
                 self.held.extend_from_slice(more.filled());
                 // A frame that breaks off is for others to judge.
-                let has_ended = more.filled().is_empty();
-                self.ready = if has_ended { self.held.len() } else { self.frames.pass(&mut self.held) };
+                if more.filled().is_empty() {
+                    self.frames = Frames::None;
+                }
             }
         }
     }
@@ -102,9 +124,9 @@ impl Default for Frames {
 }
 
 impl Frames {
-    /// Looks at what has arrived, and says how much of it may go on; the rest is the beginning of
-    /// a frame and is to be shown again when there is more of it.
-    fn pass(&mut self, arrived: &mut [u8]) -> usize {
+    /// Looks at what has arrived, and says how much of it may go on; the rest is to be shown again
+    /// when there is more of it, or `heads` is above zero.
+    fn pass(&mut self, arrived: &mut [u8], heads: &mut usize) -> usize {
         let all = arrived.len();
         let mut rest = arrived;
         while !rest.is_empty() {
@@ -130,6 +152,8 @@ impl Frames {
                     }
                     if kind == HEADERS {
                         let Some(payload) = rest.get_mut(HEAD_BYTES..HEAD_BYTES + length) else { break };
+                        let Some(left) = heads.checked_sub(1) else { break };
+                        *heads = left;
                         mend(flags, payload);
                     }
                     *self = Self::Frame(HEAD_BYTES + length);
@@ -155,7 +179,7 @@ fn mend(flags: u8, payload: &mut [u8]) {
     let Some(fields) = payload.get_mut(padding + priority..) else { return };
     let mut strange = None;
     let mut rest = &*fields;
-    while !rest.is_empty() {
+    for _ in 0..MAX_FIELDS {
         let at = fields.len() - rest.len();
         let Some(field) = Field::read(&mut rest) else { break };
         if field.name == AUTHORITY && field.value.is_none_or(|value| !value.names_host()) {
@@ -229,9 +253,11 @@ impl<'a> Text<'a> {
         Some(Self { is_huffman, bytes })
     }
 
-    /// Tells whether the library takes it.
+    /// Tells whether the library takes it, or is left to judge it.
     fn names_host(&self) -> bool {
-        if self.is_huffman {
+        if self.bytes.len() > MAX_AUTHORITY_BYTES {
+            true
+        } else if self.is_huffman {
             Authority::try_from(&*plain(self.bytes)).is_ok()
         } else {
             Authority::try_from(self.bytes).is_ok()
@@ -273,6 +299,9 @@ fn plain(code: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
@@ -302,7 +331,9 @@ mod tests {
             buffer: &mut ReadBuf<'_>,
         ) -> Poll<io::Result<()>> {
             let Self(incoming, stream) = &mut *self;
-            incoming.poll_read(stream, context, buffer)
+            let read = incoming.poll_read(stream, context, buffer, &mut 1);
+            assert!(incoming.held.len() <= HEAD_BYTES + MAX_FRAME_BYTES + READ_BYTES);
+            read
         }
     }
 
@@ -354,6 +385,10 @@ mod tests {
             (authority("node-1.example.com:2379"), None),
             // Not the last with a colon.
             ([authority("#"), vec![0x83]].concat(), None),
+            // Behind more fields than are looked at.
+            ([vec![0x83; MAX_FIELDS], authority("#")].concat(), None),
+            // Longer than is looked at.
+            ([bytes("417f8220"), vec![b'#'; 4_225]].concat(), None),
             // The field that was sent before.
             (vec![0xbe], None),
         ] {
@@ -390,6 +425,49 @@ mod tests {
             for size in [1, 11, sent.len()] {
                 assert_eq!(read(&sent, size, 99).await, sent);
             }
+        }
+    }
+
+    #[test]
+    fn no_more_heads_pass_than_the_reader_allows() {
+        let head = frame(HEADERS, 4, &request(&authority("node")));
+        let sent = [PREFACE, &head.repeat(5)].concat();
+        let (mut lenient, mut stream, mut room) = (Lenient::default(), Parts(&sent, sent.len()), [0; 999]);
+        let (mut buffer, context) =
+            (ReadBuf::new(&mut room), &mut Context::from_waker(std::task::Waker::noop()));
+        for passed in [2, 4] {
+            let mut heads = 2;
+            while lenient.poll_read(&mut stream, context, &mut buffer, &mut heads).is_ready() {}
+            assert_eq!(buffer.filled().len(), PREFACE.len() + passed * head.len());
+        }
+    }
+
+    /// A frame of any kind, whose payload is made of fields and of anything.
+    fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+        let piece = prop_oneof![
+            vec(any::<u8>(), 0..9),
+            "[#a-c:]{0,9}".prop_map(|value| authority(&value)),
+            vec(any::<u8>(), 0..9).prop_map(|code| [&[0x41, 0x80 | code.len() as u8], &*code].concat()),
+            Just(vec![0x81]),
+        ];
+        (0..3_u8, any::<u8>(), vec(piece, 0..5))
+            .prop_map(|(kind, flags, all)| frame(kind, flags, &all.concat()))
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_pass_whole_however_they_are_cut_and_only_names_change(
+            frames in vec(any_frame(), 0..6),
+            rest in vec(any::<u8>(), 0..30),
+            (size, room) in (1..80_usize, 1..80_usize),
+        ) {
+            let sent = [PREFACE, &frames.concat(), &rest].concat();
+            let whole = read(&sent, sent.len(), sent.len()).now_or_never().unwrap();
+            prop_assert_eq!(whole.len(), sent.len());
+            for pair in sent.iter().copied().zip(whole.iter().copied()) {
+                prop_assert!(pair.0 == pair.1 || RENAMED.contains(&pair));
+            }
+            prop_assert_eq!(read(&sent, size, room).now_or_never().unwrap(), whole);
         }
     }
 }

@@ -8,6 +8,8 @@ use kvorum_tls::Stream;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 
+use crate::edge::inflight::Holder;
+
 /// A bound listener.
 #[derive(Debug)]
 pub enum Door {
@@ -61,14 +63,17 @@ impl Door {
 }
 
 impl OpenDoor {
-    /// Waits for the next one.
+    /// Waits for the next one, and tells its address.
     ///
     /// # Cancel safety
     /// When dropped, nobody was let in.
-    pub(super) async fn accept(&self) -> io::Result<Arrival> {
+    pub(super) async fn accept(&self) -> io::Result<(Arrival, Holder)> {
         match self {
-            Self::Port(listener) => Ok(Either::Left(listener.accept().await?.0)),
-            Self::Socket(listener) => Ok(Either::Right(listener.accept().await?.0)),
+            Self::Port(listener) => {
+                let (stream, addr) = listener.accept().await?;
+                Ok((Either::Left(stream), Holder::at(addr.ip())))
+            }
+            Self::Socket(listener) => Ok((Either::Right(listener.accept().await?.0), Holder::default())),
         }
     }
 }

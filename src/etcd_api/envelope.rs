@@ -10,15 +10,18 @@ use hyper::http::Extensions;
 use super::connection::Connection;
 use super::waiting::Waiting;
 use crate::edge::client::Client;
+use crate::edge::connections::{Pass, Standing};
 use crate::edge::inflight::AnswerBytes;
 use crate::edge::visits::Visit;
 
-/// The server fills in the first two fields, the interceptor the others.
+/// The server fills in the first three fields, the interceptor the others.
 #[derive(Clone)]
 pub(super) struct Envelope {
     pub(super) client: Client,
     /// `None` if the HTTP front carries the call, which bounds its connections itself.
     pub(super) connection: Option<Connection>,
+    /// The caller, as far as the head tells; `None` if nobody has looked.
+    pub(super) standing: Option<Standing>,
     /// Takes note of the call, where users have limits or an access log is kept.
     pub(super) visit: Option<Arc<Visit>>,
     /// `None` unless the call may wait for others.
@@ -29,8 +32,13 @@ pub(super) struct Envelope {
 
 impl Envelope {
     /// The envelope of a call that has just come.
-    pub(super) fn new(client: Client, connection: Option<Connection>) -> Self {
-        Self { client, connection, visit: None, waiting: None, head: AnswerBytes::default() }
+    pub(super) fn new(client: Client, connection: Option<Connection>, standing: Option<Standing>) -> Self {
+        Self { client, connection, standing, visit: None, waiting: None, head: AnswerBytes::default() }
+    }
+
+    /// The place of the call among those of strangers, if it is one.
+    pub(super) fn pass(&self) -> Option<&Arc<Pass>> {
+        self.standing.as_ref()?.pass()
     }
 
     /// The envelope among the `extensions` of a call.

@@ -18,14 +18,14 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, Request, Response};
 use kvorum_etcd_proto::gateway::{PromptBody, Refusal};
-use kvorum_etcd_proto::{inflated, method, take_gzip};
+use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::{Code, Status};
 
-use super::arriving::{Arriving, CallBytes, Streamed, Weighed};
+use super::arriving::{Arriving, CallBytes, Streamed, Upload, Weighed};
 use super::connection::{Answering, Connection};
 use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
@@ -35,6 +35,7 @@ use super::traffic::{OTHER, Traffic, name_of};
 use super::waiting::{Standing, Waiting};
 use super::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::edge::bound::Bound;
+use crate::edge::connections::Pass;
 use crate::edge::gate::{Api, Gate};
 use crate::edge::inflight::AnswerBytes;
 use crate::edge::pool::Permit;
@@ -142,7 +143,7 @@ impl Interceptor {
     }
 
     /// The body of a call's only request, counted.
-    fn arriving(&self, name: &str, body: Body, is_gzip: bool, bytes: &CallBytes) -> Body {
+    fn arriving(&self, name: &str, body: Metered<Body, Upload>, is_gzip: bool, bytes: &CallBytes) -> Body {
         let body = self.prompt(body, bytes);
         if !is_gzip {
             return self.weighed(name, body, bytes);
@@ -187,14 +188,40 @@ impl Interceptor {
 
     /// Counts a call that begins, and takes note of it where that is done.
     fn begin(&self, name: &'static str, streams: bool, envelope: &mut Envelope) -> Ongoing {
-        let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
-        let visit = self
-            .gate()
-            .visits
-            .as_ref()
-            .map(|visits| visits.begin(front, || name.into(), envelope.client.addr));
-        envelope.visit.clone_from(&visit);
+        self.visit(name, streams, envelope);
+        let visit = envelope.visit.clone();
         Ongoing { passage: self.traffic().begin(name), name, place: None, standing: None, code: None, visit }
+    }
+
+    /// Begins the visit of a call, unless it has one.
+    fn visit(&self, name: &'static str, streams: bool, envelope: &mut Envelope) {
+        if let (Some(visits), None) = (&self.gate().visits, &envelope.visit) {
+            let front = Front { name: if self.is_inner { "json" } else { "grpc" }, streams };
+            envelope.visit = Some(visits.begin(front, || name.into(), envelope.client.addr));
+        }
+    }
+
+    /// The place of a simple call among those in flight. Strangers have their own, and leave these to others.
+    fn place(&self, name: &str, envelope: &Envelope) -> Result<Option<Permit>, Status> {
+        let place = envelope.pass().is_none().then(|| self.gate().admit(Api::Etcd, "POST", name));
+        place.transpose().map_err(|_| too_many(Bound::Requests))
+    }
+
+    /// Lets a call in JSON send its body, which is read before the call comes here.
+    ///
+    /// # Errors
+    /// When there is no place for it, or its user has too much in flight; the call is counted then.
+    pub(super) fn expect(&self, method: &Method, envelope: &mut Envelope) -> Result<Upload, Status> {
+        let (json, streams) = (self.inner(), method.client_streaming || method.server_streaming);
+        if !streams {
+            json.visit(method.path, streams, envelope);
+        }
+        let expected = Upload::of(envelope).and_then(|upload| {
+            let mut upload = upload.unwrap_or_default();
+            upload.place = if method.client_streaming { None } else { self.place(method.path, envelope)? };
+            Ok(upload)
+        });
+        expected.inspect_err(|status| json.begin(method.path, streams, envelope).code = Some(status.code()))
     }
 
     /// Gives the call its place: a simple one at the gate, a stream in its connection if that has a bound.
@@ -208,9 +235,9 @@ impl Interceptor {
                 envelope.connection.as_ref().map(|connection| connection.last(&gate.refusals)).transpose()?;
             return Ok(());
         }
-        let place = gate.admit(Api::Etcd, "POST", call.name).map_err(|_| too_many(Bound::Requests))?;
+        let place = self.place(call.name, envelope)?;
         if !MAY_WAIT.contains(&call.name) {
-            call.place = Some(place);
+            call.place = place;
             return Ok(());
         }
         let standing = call.standing.insert(Arc::new(Mutex::new(Standing::InFlight { _place: place })));
@@ -247,25 +274,43 @@ impl Service<Request<Body>> for Interceptor {
         let mut call = self.begin(method.map_or(OTHER, |method| method.path), streams, envelope);
         let admitted = self.admit(&mut call, streams, envelope).and(leader);
         let no_room = || CallBytes::of(inflight, refusals).refuse(0);
-        match admitted.and_then(|()| inflight.hold_answer(head_bytes).ok_or_else(no_room)) {
-            Ok(head) => envelope.head = head,
+        let admitted = admitted.and_then(|()| {
+            envelope.head = inflight.hold_answer(head_bytes).ok_or_else(no_room)?;
+            // A body in JSON is counted as it was sent.
+            if self.is_inner { Ok(None) } else { Upload::of(envelope) }
+        });
+        let upload = match admitted {
+            Ok(upload) => upload,
             Err(status) => {
                 call.code = Some(status.code());
                 return Box::pin(async move { Ok(status.into_http()) });
             }
-        }
+        };
+        let pass = envelope.pass().cloned();
         let deadline = deadline(request.headers());
-        let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline));
+        let ending = streams.then(|| ending(self.shared.closed.subscribe(), deadline, pass.clone()));
         let has_one_request = method.is_some_and(|method| !method.client_streaming);
         let bytes = has_one_request.then(|| CallBytes::of(inflight, refusals));
         let remade = (self.is_inner && streams).then(|| (inflight.hold(), refusals.clone()));
         let (name, is_inner) = (call.name, self.is_inner);
         let is_gzip = take_gzip(request.headers_mut());
-        let answer = self.shared.services.call(request.map(|body| match &bytes {
-            Some(bytes) => self.arriving(name, body, is_gzip, bytes),
-            None if is_gzip => self.streamed(inflated(self.streamed(body), MAX_STREAMED_BYTES)),
-            None => self.streamed(body),
+        let mut answer = self.shared.services.call(request.map(|body| {
+            let Some(bytes) = &bytes else {
+                let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
+                let body = self.streamed(body);
+                return if is_gzip { self.streamed(inflated(body, MAX_STREAMED_BYTES)) } else { body };
+            };
+            self.arriving(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
         }));
+        if pass.is_some() {
+            answer = Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    status = displaced(pass) => Ok(status.into_http()),
+                    response = answer => response,
+                }
+            });
+        }
         Box::pin(async move {
             let response = match deadline {
                 None => answer.await,
@@ -299,8 +344,8 @@ impl Service<Request<Body>> for Interceptor {
 /// Ends a stream before its time, with the reason, as soon as it has to.
 type Ending = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// When the node stops, or after the time that the caller allows.
-fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>) -> Ending {
+/// When the node stops, after the time that the caller allows, or when a stranger has to make room.
+fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>, pass: Option<Arc<Pass>>) -> Ending {
     let deadline = deadline.map(tokio::time::sleep);
     Box::pin(async move {
         let expired = async {
@@ -313,8 +358,18 @@ fn ending(mut closed: watch::Receiver<bool>, deadline: Option<Duration>) -> Endi
             // The sender lives as long as the interceptor; one that is gone has closed too.
             _ = closed.wait_for(|closed| *closed) => stopped(),
             () = expired => time_is_up(),
+            status = displaced(pass) => status,
         }
     })
+}
+
+/// Waits until the call of `pass` has to make room; for ever if it is no stranger's.
+async fn displaced(pass: Option<Arc<Pass>>) -> Status {
+    match pass {
+        Some(pass) => pass.displaced().await,
+        None => std::future::pending().await,
+    }
+    too_many(Bound::Strangers)
 }
 
 fn time_is_up() -> Status {
@@ -462,7 +517,7 @@ mod tests {
         let interceptor = interceptor(true);
         let path = "/etcdserverpb.KV/Put";
         let admit = |name, streams| {
-            let envelope = &mut Envelope::new(crate::edge::client::Client::default(), None);
+            let envelope = &mut Envelope::new(crate::edge::client::Client::default(), None, None);
             let mut call = interceptor.begin(name, streams, envelope);
             interceptor
                 .admit(&mut call, streams, envelope)
@@ -507,7 +562,8 @@ mod tests {
         ] {
             for name in ["/etcdserverpb.KV/Put", TXN] {
                 let bytes = CallBytes::of(interceptor.gate().memory(), &interceptor.gate().refusals);
-                let arriving = interceptor.arriving(name, Body::new(Full::from(sent)), true, &bytes);
+                let body = Metered { body: Body::new(Full::from(sent)), meter: Upload::default() };
+                let arriving = interceptor.arriving(name, body, true, &bytes);
                 let refusal = arriving.collect().await.unwrap_err();
                 assert!(refusal.code() == code && refusal.message().contains(message), "{refusal:?}");
             }

@@ -31,6 +31,7 @@ mod metered;
 mod refusals;
 mod server;
 pub mod services;
+mod strangers;
 mod traffic;
 mod waiting;
 mod websocket;
@@ -57,7 +58,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError};
 
-use arriving::{Arriving, CallBytes};
+use arriving::{Arriving, CallBytes, Upload};
 pub use dispatch::Dispatch;
 pub use door::Door;
 use envelope::Envelope;
@@ -65,6 +66,7 @@ pub use health::Condition;
 use health::{Health, Probe};
 use interceptor::Interceptor;
 use leaving::Leaving;
+use metered::Metered;
 pub use server::{GrpcServer, ServerOptions};
 pub use traffic::Traffic;
 
@@ -215,15 +217,21 @@ impl EtcdApi {
     }
 
     /// Answers one call in JSON, whatever its content type says.
-    fn json<B>(&self, request: Request<B>) -> ResponseFuture
+    fn json<B>(&self, mut request: Request<B>) -> ResponseFuture
     where
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
-        let Envelope { client, connection, .. } = Envelope::of(request.extensions());
+        let method = method_at(request.uri().path());
+        let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
+        let meter = match method.map_or(Ok(Upload::default()), |method| self.calls.expect(method, envelope)) {
+            Ok(upload) => upload,
+            Err(status) => return Box::pin(async move { Ok(gateway::failed(&status)) }),
+        };
+        let Envelope { client, connection, visit, .. } = &*envelope;
+        let visit = visit.clone();
         let (gate, connection) = (self.calls.gate(), connection.clone());
         let bytes = CallBytes::of(gate.memory_of(client.holder()), &gate.refusals);
-        let method = method_at(request.uri().path());
         let counted = method.is_some_and(|method| !method.client_streaming).then(|| bytes.clone());
         let mut gateway = self.gateway.clone();
         if counted.is_none() {
@@ -232,7 +240,12 @@ impl EtcdApi {
         }
         let name = method.map_or("", |method| method.path);
         Box::pin(async move {
-            let response = gateway.answer(request.map(|body| Arriving::json(body, counted))).await;
+            let request = request.map(|body| Metered { body: Arriving::json(body, counted), meter });
+            let response = gateway.answer(request).await;
+            // One whose body was refused has not come to the interceptor.
+            if let Some(visit) = visit {
+                visit.end(response.status().as_str());
+            }
             let Some(size) = response.body().size_hint().exact().filter(|size| leaving::is_counted(*size))
             else {
                 return Ok(response);
@@ -249,7 +262,8 @@ impl EtcdApi {
     pub fn json_calls(&self) -> JsonCalls {
         let api = self.clone();
         Arc::new(move |client, mut request| {
-            request.extensions_mut().insert(Envelope::new(client, None));
+            let standing = request.extensions_mut().remove().flatten();
+            request.extensions_mut().insert(Envelope::new(client, None, standing));
             let api = api.clone();
             Box::pin(async move {
                 let Ok(response) = api.json(request).await;

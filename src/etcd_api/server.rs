@@ -1,5 +1,6 @@
 //! The server for clients of etcd: HTTP/2 and HTTP/1.1, gRPC and JSON, on one port.
 
+use std::future::{pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -8,10 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
+use http_body_util::BodyExt as _;
 use hyper::Version;
 use hyper::body::Incoming;
+use hyper::header::HeaderValue;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_gathering::Gathering;
 use kvorum_tls::Acceptor;
@@ -27,10 +31,12 @@ use super::authority::Lenient;
 use super::connection::{Connection, MAX_STREAMS};
 use super::door::{Arrival, Door, OpenDoor, Socket};
 use super::envelope::Envelope;
+use super::strangers::Streams;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
 use crate::edge::client::Client;
-use crate::edge::descriptors::{Connections, Party, Shares};
+use crate::edge::connections::{Connections, Link};
+use crate::edge::descriptors::Shares;
 use crate::edge::sockets;
 use crate::edge::stall::STALL;
 
@@ -65,6 +71,10 @@ const MAX_METADATA_BYTES: u32 = 128 << 10;
 
 /// The bytes of an answer that are made ahead of a client that does not read, for each stream.
 const MAX_UNSENT_BYTES: usize = 128 << 10;
+
+/// The calls that a proven connection may begin before others have their turn; a stranger's begins one. So
+/// calls that have made room are gone before many more come.
+const HEADS_AT_A_TIME: usize = 64;
 
 /// How long nothing is accepted after the system had no descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -181,8 +191,7 @@ impl Drop for GrpcServer {
 
 /// Accepts until told to stop, then ends what was accepted.
 async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: watch::Receiver<Phase>) {
-    let builder = Arc::new(builder(&options));
-    let terms = Terms { patience: options.handshake_timeout, only_probes: options.only_probes };
+    let options = Arc::new(options);
     let mut connections = JoinSet::new();
     while *phase.borrow_and_update() == Phase::Serving {
         tokio::select! {
@@ -190,19 +199,18 @@ async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: 
             _ = phase.changed() => {}
             Some(_) = connections.join_next() => {}
             accepted = door.accept() => match accepted {
-                Ok(arrival) => match options.connections.admit(Party::Client) {
-                    Some(place) => {
-                        let (api, builder, phase) = (api.clone(), Arc::clone(&builder), phase.clone());
-                        let acceptor = Arc::clone(&options.acceptor);
-                        connections.spawn(async move {
-                            if let Some(met) = meet(arrival, &acceptor, phase.clone()).await {
-                                connection(met, api, builder, terms, phase).await;
+                Ok((arrival, address)) => {
+                    let Some(place) = options.connections.admit(address).await else { continue };
+                    let (api, options, phase) = (api.clone(), Arc::clone(&options), phase.clone());
+                    connections.spawn(async move {
+                        let served = pin!(async {
+                            if let Some(met) = meet(arrival, &place, &options.acceptor, phase.clone()).await {
+                                connection(met, &place, api, &options, phase).await;
                             }
-                            drop(place);
                         });
-                    }
-                    None => options.connections.refuse(),
-                },
+                        place.until_cut(served).await;
+                    });
+                }
                 Err(error) if is_of_one_connection(&error) => {}
                 Err(error) => {
                     tracing::warn!(%error, "can't accept connections for a moment");
@@ -222,8 +230,8 @@ async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: 
     connections.shutdown().await;
 }
 
-fn builder(options: &ServerOptions) -> Builder<TokioExecutor> {
-    let mut builder = Builder::new(TokioExecutor::new());
+fn builder(options: &ServerOptions, streams: Streams) -> Builder<Streams> {
+    let mut builder = Builder::new(streams);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -254,66 +262,93 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-/// The bounds of a connection.
-#[derive(Debug, Clone, Copy)]
-struct Terms {
-    /// How long it may take to show what it speaks.
-    patience: Duration,
-    only_probes: bool,
-}
-
-/// Shakes hands with a client, if TLS is spoken; `None` if nothing comes of it before the server stops.
+/// Shakes hands with a client, if TLS is spoken; `None` if nothing comes of it before the server stops, or
+/// there is no place for it.
 async fn meet(
     arrival: Arrival,
+    link: &Arc<Link>,
     acceptor: &Acceptor,
     mut phase: watch::Receiver<Phase>,
 ) -> Option<(Socket, Client)> {
-    let stream = match arrival {
-        Either::Left(stream) => stream,
-        Either::Right(stream) => return Some((Either::Right(stream), Client::default())),
+    let (stream, client, is_proven) = match arrival {
+        Either::Right(stream) => (Either::Right(stream), Client::default(), false),
+        Either::Left(stream) => tokio::select! {
+            biased;
+            met = sockets::meet(stream, acceptor) => {
+                let (accepted, client) = met?;
+                (Either::Left(accepted.stream), client, accepted.is_proven)
+            }
+            // Nobody waits for handshakes then; nor is the sender dropped before this task was aborted.
+            _ = phase.wait_for(|phase| *phase != Phase::Serving) => return None,
+        },
     };
-    tokio::select! {
-        biased;
-        met = sockets::meet(stream, acceptor) => met.map(|(accepted, client)| (Either::Left(accepted.stream), client)),
-        // Nobody waits for handshakes then; nor is the sender dropped before this task was aborted.
-        _ = phase.wait_for(|phase| *phase != Phase::Serving) => None,
+    if !link.settle(is_proven, true).await {
+        link.refuse();
+        return None;
     }
+    Some((stream, client))
 }
 
 async fn connection(
     (stream, client): (Socket, Client),
+    link: &Arc<Link>,
     api: EtcdApi,
-    builder: Arc<Builder<TokioExecutor>>,
-    terms: Terms,
+    options: &ServerOptions,
     mut phase: watch::Receiver<Phase>,
 ) {
     let remote = client.addr;
-    let shared = Connection::default();
-    let received = Arc::new(AtomicUsize::new(0));
-    let traffic = Arc::clone(api.traffic());
-    let lenient = Lenient::default();
-    let stream = Gathering::new(Counted { stream, lenient, received: Arc::clone(&received), traffic });
+    let (shared, streams) = (Connection::default(), Streams::new(link));
+    let (received, heads) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let counts = Arc::new(Counts { received, heads });
+    let (traffic, lenient) = (Arc::clone(api.traffic()), Lenient::default());
+    let stream = Counted { stream, lenient, link: Arc::clone(link), counts: Arc::clone(&counts), traffic };
     let (upgrade, own) = (Upgrade::default(), api.clone());
     let service = service_fn(|mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(Envelope::new(client.clone(), Some(shared.clone())));
         // No preface is needed any more.
-        received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
-        if terms.only_probes {
-            return api.probe(&request);
+        counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
+        let (headers, is_alone) = (request.headers(), request.version() != Version::HTTP_2);
+        let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        let standing =
+            link.receive(&client, |name| headers.get(name).map(HeaderValue::as_bytes), sizes, is_alone);
+        let envelope = Envelope::new(client.clone(), Some(shared.clone()), standing.clone());
+        let pass = envelope.pass().cloned();
+        request.extensions_mut().insert(envelope);
+        let mut answer = if standing.is_none() {
+            link.refuse();
+            link.cut();
+            Box::pin(pending())
+        } else if options.only_probes {
+            api.probe(&request)
+        } else if let Some(response) = upgrade.answer(&mut request, &api.origins) {
+            Box::pin(std::future::ready(Ok(response)))
+        } else if is_alone {
+            api.answer(request)
+        } else {
+            api.answer(request.map(|body| ReadOn::new(body, pass.clone())))
+        };
+        if let Some(pass) = pass.filter(|_| !is_alone) {
+            answer = streams.watch(&pass, answer);
         }
-        match upgrade.answer(&mut request, &api.origins) {
-            Some(response) => Box::pin(std::future::ready(Ok(response))),
-            None if request.version() == Version::HTTP_2 => api.answer(request.map(ReadOn::new)),
-            None => api.answer(request),
-        }
+        // The call lasts until its answer has left.
+        let keeping = move |status| {
+            let _kept = &standing;
+            status
+        };
+        answer.map_ok(|response| response.map(|body| body.map_err(keeping)))
     });
-    let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
-    let mut silence = pin!(tokio::time::sleep(terms.patience));
+    let builder = builder(options, streams.clone());
+    let mut serving =
+        pin!(builder.serve_connection_with_upgrades(TokioIo::new(Gathering::new(stream)), service));
+    let mut silence = pin!(tokio::time::sleep(options.handshake_timeout));
     let mut stuck = pin!(shared.is_stuck(STALL));
     let mut watching_silence = true;
     loop {
+        let in_turns = poll_fn(|context| {
+            counts.heads.store(if link.is_proven() { HEADS_AT_A_TIME } else { 1 }, Ordering::Relaxed);
+            serving.as_mut().poll(context)
+        });
         tokio::select! {
-            ended = serving.as_mut() => {
+            ended = in_turns => {
                 if let Err(error) = ended {
                     tracing::debug!(?remote, error, "a connection broke off");
                     return;
@@ -321,7 +356,7 @@ async fn connection(
                 break;
             }
             () = silence.as_mut(), if watching_silence => {
-                if received.load(Ordering::Relaxed) < PREFACE_BYTES {
+                if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
                     tracing::debug!(?remote, "closed a connection that asked for nothing");
                     return;
                 }
@@ -352,19 +387,37 @@ async fn connection(
     }
 }
 
+/// The counts that a connection shares with its socket.
+struct Counts {
+    /// The bytes that have come, up to those of the preface.
+    received: AtomicUsize,
+    /// The heads of calls that may still be read in this turn.
+    heads: AtomicUsize,
+}
+
 /// A socket that counts what it carries.
 struct Counted {
     stream: Socket,
     lenient: Lenient,
-    received: Arc<AtomicUsize>,
+    link: Arc<Link>,
+    counts: Arc<Counts>,
     traffic: Arc<Traffic>,
 }
 
 impl Counted {
-    fn count_sent(&self, written: &Poll<io::Result<usize>>) {
+    fn count_sent(&self, written: &Poll<io::Result<usize>>, context: &Context<'_>) {
         if let Poll::Ready(Ok(bytes)) = written {
             self.traffic.sent.add(*bytes);
         }
+        self.set_blocked(written.is_pending(), context);
+    }
+
+    fn set_blocked(&self, is_blocked: bool, context: &Context<'_>) {
+        if self.link.is_blocked() && !is_blocked {
+            // It may be read again.
+            context.waker().wake_by_ref();
+        }
+        self.link.set_blocked(is_blocked);
     }
 }
 
@@ -374,14 +427,19 @@ impl AsyncRead for Counted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let Self { stream, lenient, .. } = &mut *self;
-        let read = lenient.poll_read(stream, context, buffer);
+        let Self { stream, lenient, link, counts, traffic } = &mut *self;
+        // Answers would pile up for a stranger who goes on asking and takes none.
+        if link.is_blocked() && !link.is_proven() {
+            return Poll::Pending;
+        }
+        let (before, mut heads) = (buffer.filled().len(), counts.heads.load(Ordering::Relaxed));
+        let read = lenient.poll_read(stream, context, buffer, &mut heads);
+        counts.heads.store(heads, Ordering::Relaxed);
         let bytes = buffer.filled().len() - before;
-        self.traffic.received.add(bytes);
+        traffic.received.add(bytes);
         // Once the preface is there, nobody asks any more.
-        if self.received.load(Ordering::Relaxed) < PREFACE_BYTES {
-            self.received.fetch_add(bytes, Ordering::Relaxed);
+        if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
+            counts.received.fetch_add(bytes, Ordering::Relaxed);
         }
         read
     }
@@ -394,12 +452,15 @@ impl AsyncWrite for Counted {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.count_sent(&written);
+        self.count_sent(&written, context);
         written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        // TLS takes some bytes before the system does.
+        self.set_blocked(flushed.is_pending(), context);
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -412,7 +473,7 @@ impl AsyncWrite for Counted {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.count_sent(&written);
+        self.count_sent(&written, context);
         written
     }
 

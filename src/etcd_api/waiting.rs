@@ -19,14 +19,10 @@ use crate::edge::visits::Visit;
 /// The place of a call that may wait.
 #[derive(Debug)]
 pub(super) enum Standing {
-    InFlight {
-        _place: Permit,
-    },
+    /// A stranger's has none.
+    InFlight { _place: Option<Permit> },
     /// The call also has a place among those of its connection, if that has a bound.
-    Waiting {
-        _place: Permit,
-        _lasting: Option<Permit>,
-    },
+    Waiting { _place: Permit, _lasting: Option<Permit> },
 }
 
 /// The means by which a call that may wait says that it does.
@@ -87,7 +83,7 @@ mod tests {
             (crate::etcd_api::tests::gate(2, &InflightBytes::new(1)), watch::Sender::new(false));
         let call = || {
             let place = gate.admit(Api::Etcd, "POST", "/v3lockpb.Lock/Lock").ok()?;
-            let standing = Arc::new(Mutex::new(Standing::InFlight { _place: place }));
+            let standing = Arc::new(Mutex::new(Standing::InFlight { _place: Some(place) }));
             let waiting = Waiting {
                 standing: Arc::downgrade(&standing),
                 gate: Arc::clone(&gate),

@@ -25,6 +25,7 @@ use tungstenite::handshake::derive_accept_key;
 use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{Error, Message, Utf8Bytes, WebSocket};
 
+use super::envelope::Envelope;
 use super::{EtcdApi, MAX_STREAMED_BYTES};
 use crate::edge::origins::Origins;
 
@@ -109,6 +110,7 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
 
     let (taken, body) = mpsc::channel(REQUESTS_AHEAD);
     let call = call.map(|()| StreamBody::new(ReceiverStream::new(body)));
+    let _standing = Envelope::of(call.extensions()).standing.clone();
     let answer = stream::once(api.json(call));
     let mut lines = pin!(answer.flat_map(|Ok(answer)| BodyDataStream::new(answer.into_body())));
 

@@ -108,7 +108,7 @@ impl EndWithNode {
                 stopping.notified().await;
                 tokio::time::sleep(LAST_MOMENT).await;
                 tracing::info!("a backup is cut off, as the node stops");
-                connection.cut();
+                connection.link.cut();
             })
         }))
     }

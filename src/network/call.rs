@@ -26,6 +26,7 @@ use super::place;
 use super::query::{self, Query};
 use crate::command::Idempotency;
 use crate::config::ConsoleMode;
+use crate::edge::connections::Standing;
 use crate::edge::gate::Api;
 use crate::edge::inflight::Held;
 use crate::edge::pool::Permit;
@@ -148,11 +149,14 @@ impl Call {
             })?;
         let shown = headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
         let shown = shown.map(Credentials::of_authorization).unwrap_or_default();
-        let credentials = Credentials { client: Connection::of(&request).client(), ..shown };
+        let connection = Connection::of(&request);
+        let credentials = Credentials { client: connection.client(), ..shown };
+        let pass = connection.standing.borrow().as_ref().and_then(Standing::pass).cloned();
         let caller = shared
             .service
             .caller(credentials)
             .during(visit.clone())
+            .with_pass(pass)
             .within(patience.unwrap_or(Duration::MAX))
             .staying(patience);
         Ok(Self { request, shared, caller, visit, payload })
@@ -307,6 +311,7 @@ impl Call {
             return Err(too_large(size));
         }
         self.hold(permit, announced.unwrap_or(0))?;
+        self.caller.note_upload(announced.unwrap_or(0))?;
 
         let patience = self.shared.body_patience;
         let mut deadline = pin!(tokio::time::sleep(patience));
@@ -328,6 +333,7 @@ impl Call {
             }
             if announced.is_none() {
                 self.hold(permit, chunk.len())?;
+                self.caller.note_upload(chunk.len())?;
             }
             body.extend_from_slice(&chunk);
             progress += chunk.len();

@@ -19,14 +19,24 @@ use actix_web::http::header::{self, HeaderName, HeaderValue};
 
 use super::connection::Connection;
 use super::error::Failure;
+use crate::access::Author;
 use crate::config::ConsoleMode;
-use crate::edge::descriptors::Party;
+use crate::edge::connections::Standing;
 use crate::edge::origins::{Allowed, CONSOLE, Header, Origin, Origins, refuse_pages};
 use crate::error::Error;
 use crate::service::peers::PATHS;
 
 /// The header by which the console says that a request is its own.
 const REQUESTED_WITH: HeaderName = HeaderName::from_static(CONSOLE.0);
+
+/// The callers that a listener is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Party {
+    /// Clients, and other nodes unless they have a listener of their own.
+    Client,
+    /// Other nodes.
+    Peer,
+}
 
 /// The door of a listener.
 #[derive(Debug, Clone)]
@@ -81,18 +91,28 @@ impl Entrance {
         let path = routed_path(request);
         let is_for_peers = self.party == Party::Peer || PATHS.contains(&&*path);
         check_handshake(connection, is_for_peers)?;
-        let is_a_guests = !is_for_peers && connection.is_a_guests();
+        let headers = request.head().headers();
+        let header = |name: &'static str| headers.get(name).map(HeaderValue::as_bytes);
+        let link = &connection.link;
+        // Only etcd's calls are read before their credentials are looked at.
+        let standing = if is_for_peers || (link.is_proven() && !path.starts_with("/v3")) {
+            Some(Standing::Known { author: Author::Anyone, _busy: link.busy() })
+        } else {
+            let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+            link.receive(&connection.client(), header, sizes, true)
+        };
+        let is_last = standing.is_none();
+        connection.standing.replace(standing);
         // A node that is full is alive, and must not be restarted for it.
-        if is_a_guests && path != "/health" {
-            return Err(refuse_guest(connection));
+        if is_last && path != "/health" {
+            return Err(refuse_connection(connection));
         }
-        let header = |name: &'static str| request.head().headers().get(name).map(HeaderValue::as_bytes);
         let judged = if is_for_peers {
             refuse_pages(header).map(|()| Origin::Program)
         } else {
             self.origins.judge(request.method().as_str(), &path, header)
         };
-        let said = request.head().headers().get(REQUESTED_WITH);
+        let said = headers.get(REQUESTED_WITH);
         let is_the_consoles = said.is_some_and(|said| said.as_bytes() == CONSOLE.1.as_bytes());
         match judged {
             Ok(Origin::Foreign(allowed)) if allowed.is_question => Err(answer(allowed)),
@@ -103,7 +123,7 @@ impl Entrance {
                     Origin::Program | Origin::Own => Vec::new(),
                     Origin::Foreign(allowed) => allowed.headers(),
                 };
-                Ok(Extras { headers, is_last: is_a_guests, is_the_consoles })
+                Ok(Extras { headers, is_last, is_the_consoles })
             }
             Err(refusal) => Err(Failure::from(refusal).error_response().into()),
         }
@@ -144,8 +164,8 @@ fn answer(allowed: Allowed) -> Response<BoxBody> {
     response
 }
 
-fn refuse_guest(connection: &Connection) -> Response<BoxBody> {
-    connection.refuse();
+fn refuse_connection(connection: &Connection) -> Response<BoxBody> {
+    connection.link.refuse();
     let reason = "this node has as many connections as it may open; nothing was done".to_owned();
     let refusal = Failure::Service(Error::Unavailable { reason, retry_after: Duration::from_secs(1) });
     let mut response = Response::from(refusal.error_response());

@@ -36,7 +36,7 @@ pub type EtcdBody = UnsyncBoxBody<Bytes, io::Error>;
 pub type EtcdAnswer = Pin<Box<dyn Future<Output = Response<EtcdBody>> + Send>>;
 
 /// Answers calls in etcd's JSON form. It is polled on the worker's thread, and its answer is read no
-/// faster than the client reads.
+/// faster than the client reads. The request has its `Option<Standing>` as an extension.
 pub type EtcdCalls = Arc<dyn Fn(Client, Request<EtcdBody>) -> EtcdAnswer + Send + Sync>;
 
 /// Registers the calls with each worker.
@@ -61,10 +61,12 @@ pub(super) fn routes_with(
 }
 
 async fn call(calls: EtcdCalls, stall: Duration, request: HttpRequest, payload: Payload) -> HttpResponse {
-    let Some(call) = unpack(&request, payload) else {
+    let Some(mut call) = unpack(&request, payload) else {
         return HttpResponse::BadRequest().finish();
     };
-    let (head, body) = calls(Connection::of(&request).client(), call).await.into_parts();
+    let connection = Connection::of(&request);
+    call.extensions_mut().insert(connection.standing.borrow().clone());
+    let (head, body) = calls(connection.client(), call).await.into_parts();
     let status = StatusCode::from_u16(head.status.as_u16()).expect("both take the same codes");
     let mut response = HttpResponse::build(status);
     for (name, value) in &head.headers {

@@ -220,7 +220,7 @@ fn guard(request: &HttpRequest, stall: Duration) -> StallGuard {
     let connection = Rc::clone(Connection::of(request));
     let (guard, watch) = StallGuard::new(stall, move || {
         tracing::debug!("a client stopped reading its answer; its connection is aborted");
-        connection.cut();
+        connection.link.cut();
     });
     actix_web::rt::spawn(watch);
     guard

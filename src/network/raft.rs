@@ -108,7 +108,7 @@ impl PeerCall for HttpCall<'_> {
     }
 
     fn note_peer(&self) {
-        Connection::of(self.request).is_a_peers();
+        Connection::of(self.request).link.prove_member();
     }
 
     async fn body(&mut self, most: usize) -> Result<Bytes, Error> {

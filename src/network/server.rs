@@ -30,12 +30,12 @@ use tokio::sync::oneshot;
 
 use super::call::Shared;
 use super::connection::{Connection, ResponseBody, Socket, Worker};
-use super::entrance::Entrance;
+use super::entrance::{Entrance, Party};
 use super::expectation;
 use super::routes::Table;
 use super::traffic::HttpTraffic;
 use crate::config::ConsoleMode;
-use crate::edge::descriptors::{Connections, Party};
+use crate::edge::connections::Connections;
 use crate::edge::origins::Origins;
 use crate::edge::stall::STALL;
 use crate::service::Service;
@@ -46,6 +46,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(75);
 
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
+
+/// Connections that are accepted beyond the places. Without them nobody would come for whom a stranger makes
+/// room.
+const ARRIVING: usize = 16;
 
 /// How long the other side may take to close a connection whose end it was told.
 const GOODBYE: Duration = Duration::from_secs(1);
@@ -232,12 +236,12 @@ fn run(
                 // For long JSON. Nothing else blocks here, and more would only hold threads.
                 .worker_max_blocking_threads(1)
                 // Connections that a busy thread has not looked at take descriptors too.
-                .max_concurrent_connections(places.most().div_ceil(workers))
+                .max_concurrent_connections((places.most() + ARRIVING).div_ceil(workers))
                 .shutdown_timeout(shutdown_seconds)
                 .disable_signals();
             let stopping = builder.graceful_shutdown_signal();
             let bound = builder.listen(name, listener, move || {
-                let worker = Worker::start(Arc::clone(&places), party, Arc::clone(&acceptor), patience.head);
+                let worker = Worker::start(Arc::clone(&places), Arc::clone(&acceptor), patience.head);
                 serve(worker, entrance.clone(), &routes, patience, stopping.clone())
             });
             match bound {
@@ -316,10 +320,15 @@ fn serve<R: Fn(&mut web::ServiceConfig)>(
             async move { stopping.notified().await }
         })
         .on_connect_ext(|socket: &Socket, data| {
-            data.insert(Rc::clone(socket.connection()));
+            data.insert(Rc::clone(&socket.connection));
         })
         .expect(expectations)
         .h1(answers);
+    let http = apply_fn_factory(http, |(socket, addr): (Socket, Option<SocketAddr>), http: &_| {
+        let link = Arc::clone(&socket.connection.link);
+        let mut served = Box::pin(http.call((socket, addr)));
+        async move { link.until_cut(&mut served).await.unwrap_or(Ok(())) }
+    });
     let admit = move |stream: TcpStream| {
         let (worker, stops) = (Rc::clone(&worker), stops.clone());
         async move {

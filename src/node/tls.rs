@@ -43,14 +43,11 @@ pub(super) struct Links {
     peers: Side,
     secret: Option<Arc<ClusterSecret>>,
     refusals: Arc<Refusals>,
-    /// The most connections that the node may have.
-    most: usize,
 }
 
 impl Links {
-    /// Reads the files that `config` names, or makes those that it wants made, in the data folder, for
-    /// a node that may have `most` connections.
-    pub(super) fn load(config: &Config, data: &DataDir, most: usize) -> Result<Self, StartError> {
+    /// Reads the files that `config` names, or makes those that it wants made, in the data folder.
+    pub(super) fn load(config: &Config, data: &DataDir) -> Result<Self, StartError> {
         let side = |party: &'static str, side: &TlsSide| {
             let tls = settings(config, data, party, side).map(Tls::load).transpose();
             let tls = tls.map_err(|error| StartError::Config(error.to_string()))?;
@@ -65,7 +62,6 @@ impl Links {
             clients: side("clients", &config.security.tls.clients)?,
             peers: side("peers", &config.security.tls.peers)?,
             refusals: Arc::default(),
-            most,
         };
         links.warn(security.demands_secret());
         Ok(links)
@@ -119,7 +115,7 @@ impl Links {
         peers: Option<Policy>,
     ) -> Arc<Acceptor> {
         let acceptor = Acceptor::new(listener, protocols, clients, peers, Arc::clone(&self.refusals));
-        Arc::new(acceptor.with_connections(self.most).with_secret(self.secret.clone()))
+        Arc::new(acceptor.with_secret(self.secret.clone()))
     }
 
     /// The way to the peers.

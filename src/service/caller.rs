@@ -38,6 +38,7 @@ use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
 use kvorum_jwt::Claims;
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::OnceCell;
 
@@ -54,6 +55,7 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::edge::bound::Bound;
 use crate::edge::client::Client;
+use crate::edge::connections::{Doorkeeper, Pass};
 use crate::edge::gate::{Asker, CallPermit};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::edge::visits::Visit;
@@ -74,6 +76,8 @@ pub struct Caller {
     shown: Option<Arc<Shown>>,
     /// The request that it makes, where one takes note of them.
     visit: Option<Arc<Visit>>,
+    /// The place of its call among strangers, if it came as one.
+    pass: Option<Arc<Pass>>,
     /// Whether it has come by TLS.
     by_tls: bool,
     /// The address that it calls from, if it has come by a connection.
@@ -94,9 +98,10 @@ struct Shown {
     /// Whether it is the cluster's secret, or that of this node's operator.
     is_secret: bool,
     token: Option<Token>,
-    login: Option<(String, String)>,
-    /// The revision of the rules at which name and password belonged together.
-    verified: OnceCell<u64>,
+    /// A name, and its password until that is checked: a stream may last for days.
+    login: Option<(String, Mutex<String>)>,
+    /// The revision of the rules at which name and password belonged together, or why they did not.
+    verified: OnceCell<Result<u64, AccessRefusal>>,
     /// The names in a certificate, which count if nothing else was shown.
     names: Arc<[String]>,
 }
@@ -145,6 +150,7 @@ impl Shown {
         let given = token.as_deref().unwrap_or_default().as_bytes();
         let is_secret = secrets.into_iter().any(|secret| bool::from(secret.as_bytes().ct_eq(given)));
         let token = token.map(|text| Token::of(&text, signed));
+        let login = login.map(|(name, password)| (name, Mutex::new(password)));
         Some(Self { is_secret, token, login, names, ..Self::default() })
     }
 
@@ -179,12 +185,28 @@ impl Service {
             patience: self.node.patience(),
             shown: shown.map(Arc::new),
             visit: None,
+            pass: None,
             by_tls,
             from: addr.map(|addr| addr.ip()),
             reads_only,
             stays: None,
             goes_on: false,
         }
+    }
+}
+
+impl Doorkeeper for Service {
+    fn asks(&self) -> bool {
+        self.node.store.rules().is_enabled()
+    }
+
+    fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author> {
+        let credentials = authorization.map(Credentials::of_authorization).unwrap_or_default();
+        if let Some((name, password)) = credentials.login {
+            let at = self.logins.recall_password(&name, &password, client.holder())?;
+            return Some(Author::User { name, at });
+        }
+        self.caller(Credentials { client: client.clone(), ..credentials }).known()
     }
 }
 
@@ -247,6 +269,27 @@ impl Caller {
     #[must_use]
     pub fn during(self, visit: Option<Arc<Visit>>) -> Self {
         Self { visit, ..self }
+    }
+
+    /// The same caller, whose call is a stranger's by `pass` until its credentials are found to be valid.
+    #[must_use]
+    pub fn with_pass(self, pass: Option<Arc<Pass>>) -> Self {
+        Self { pass, ..self }
+    }
+
+    /// Who it is, if it has shown valid credentials and that is known by now.
+    fn known(&self) -> Option<Author> {
+        self.shown.as_ref()?;
+        self.author(&self.service.node.store.rules()).ok()
+    }
+
+    /// Counts `bytes` more of a body that it sends against its user's limits.
+    ///
+    /// # Errors
+    /// [`Error::Overloaded`] when the user has too much in flight.
+    pub fn note_upload(&self, bytes: usize) -> Result<(), Error> {
+        let noted = self.visit.as_ref().and_then(|visit| Some(visit.note_upload(&self.known()?, bytes)));
+        noted.unwrap_or(Ok(()))
     }
 
     /// The bytes that its answers count among.
@@ -391,7 +434,7 @@ impl Caller {
                 Ok(Author::User { name: claims.username.clone(), at: claims.revision })
             }
             (None, Some((name, _))) => {
-                let at = *shown.verified.get().ok_or(AccessRefusal::WrongPassword)?;
+                let at = (*shown.verified.get().ok_or(AccessRefusal::WrongPassword)?)?;
                 Ok(Author::User { name: name.clone(), at })
             }
             (None, None) => shown.named(rules),
@@ -473,20 +516,41 @@ impl Caller {
             return Ok(());
         }
         if shown.token.is_some() {
-            return match self.knows_token(shown) {
-                Some(_) => Ok(()),
+            if self.knows_token(shown).is_none() {
                 // Up to where the leader is, and not to the index that the client names.
-                None => self.catch_up(Consistency::Linearizable, deadline).await,
-            };
+                self.catch_up(Consistency::Linearizable, deadline).await?;
+            }
+            if let Some(pass) = self.pass.as_ref().filter(|_| self.known().is_some()) {
+                pass.prove();
+            }
+            return Ok(());
         }
         if let Some((name, password)) = &shown.login {
-            let verified = shown.verified.get_or_try_init(|| self.verify(name, password)).await;
+            let verified =
+                shown.verified.get_or_try_init(|| Box::pin(self.verify_once(name, password))).await;
+            let verified = verified.and_then(|verified| Ok((*verified)?));
             if let (Err(_), Some(visit)) = (&verified, &self.visit) {
                 visit.note_login(name);
             }
             verified?;
         }
         Ok(())
+    }
+
+    /// Checks the password, and forgets it once it is known to be right or wrong.
+    async fn verify_once(
+        &self,
+        name: &str,
+        kept: &Mutex<String>,
+    ) -> Result<Result<u64, AccessRefusal>, Error> {
+        let password = kept.lock().clone();
+        let verdict = match Pass::log_in(self.pass.as_deref(), self.verify(name, &password)).await {
+            Ok(at) => Ok(at),
+            Err(Error::Access(refusal)) => Err(refusal),
+            Err(error) => return Err(error),
+        };
+        *kept.lock() = String::new();
+        Ok(verdict)
     }
 
     /// The revision of the rules by which the password is right. It waits for its check for as long as the
@@ -752,6 +816,10 @@ mod tests {
         node.run(right.end_read(request, &readings[0])).unwrap();
         let refused = node.run(wrong.end_read(request, &readings[1])).unwrap_err();
         assert!(matches!(refused, Error::Access(AccessRefusal::WrongPassword)), "{refused}");
+        for caller in &callers {
+            let (_, password) = caller.shown.as_ref().unwrap().login.as_ref().unwrap();
+            assert_eq!(*password.lock(), "", "a password that was checked is not kept");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! no client here, for none of the bounds on callers applies.
 //!
 //! That holds on a common port as on one of their own (`peer_addr`): they have connections that clients can't
-//! take (`edge/descriptors.rs`), a bound of their own on bytes, and Raft's runtime. On a common port only the
+//! take (`edge/connections.rs`), a bound of their own on bytes, and Raft's runtime. On a common port only the
 //! threads that read from sockets are shared, and nothing that takes long runs there.
 
 use std::future::Future;

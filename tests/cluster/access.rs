@@ -5,6 +5,7 @@
 
 mod answers;
 mod certificates;
+mod floods;
 mod fronts;
 mod leases;
 mod logins;

@@ -4,7 +4,6 @@
 //! from clients. All of it has one deadline.
 
 use std::io;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,6 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
 use crate::cause::Cause;
-use crate::handshakes::Handshakes;
 use crate::refusals::Refusals;
 use crate::secret::ClusterSecret;
 use crate::stream::Stream;
@@ -31,13 +29,6 @@ const FIRST_BYTES: usize = 3;
 
 /// The beginning of HTTP/2 in plain text. Its clients can't read what HTTP/1.1 answers.
 const PREFACE: &[u8] = b"PRI";
-
-/// Handshakes that go on at a time on a listener, however few or many connections there may be.
-const HANDSHAKES: RangeInclusive<usize> = 16..=1_024;
-
-/// The part of all connections that may be in a handshake, on each listener: those who say nothing must
-/// leave places to others.
-const PART_IN_HANDSHAKE: usize = 8;
 
 /// How long somebody who was refused may take to read why.
 const FAREWELL: Duration = Duration::from_secs(1);
@@ -77,11 +68,11 @@ pub struct Acceptor {
     peers: Option<Policy>,
     secret: Option<Arc<ClusterSecret>>,
     patience: Duration,
-    handshakes: Handshakes,
     refusals: Arc<Refusals>,
 }
 
 /// A connection that was accepted.
+#[expect(clippy::struct_excessive_bools, reason = "each is a fact of its own, and they come in many mixes")]
 #[derive(Debug)]
 pub struct Accepted {
     /// The connection.
@@ -92,6 +83,8 @@ pub struct Accepted {
     pub is_for_clients: bool,
     /// Whether members may.
     pub is_for_peers: bool,
+    /// Whether the handshake has verified the caller's certificate or secret. It is no stranger then.
+    pub is_proven: bool,
     /// Whether the caller has proven that it knows the cluster's secret.
     pub knows_secret: bool,
 }
@@ -127,9 +120,15 @@ impl Acceptor {
         peers: Option<Policy>,
         refusals: Arc<Refusals>,
     ) -> Self {
-        let handshakes = Handshakes::new(*HANDSHAKES.end());
-        let patience = Duration::from_secs(10);
-        Self { listener, protocols, clients, peers, secret: None, patience, handshakes, refusals }
+        Self {
+            listener,
+            protocols,
+            clients,
+            peers,
+            secret: None,
+            patience: Duration::from_secs(10),
+            refusals,
+        }
     }
 
     /// The same, where members prove `secret` if there is one and members are served.
@@ -142,13 +141,6 @@ impl Acceptor {
     #[must_use]
     pub fn with_patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
-    }
-
-    /// The same for a node that may have so many connections.
-    #[must_use]
-    pub fn with_connections(self, most: usize) -> Self {
-        let most = (most / PART_IN_HANDSHAKE).clamp(*HANDSHAKES.start(), *HANDSHAKES.end());
-        Self { handshakes: Handshakes::new(most), ..self }
     }
 
     /// Whether nobody is met with TLS.
@@ -165,14 +157,10 @@ impl Acceptor {
             return Some(self.plain(stream));
         }
         let remote = stream.peer_addr().ok().map(|remote| remote.ip().to_canonical());
-        let place = self.handshakes.begin();
-        let refused = tokio::select! {
-            met = timeout(self.patience, Box::pin(self.meet(stream))) => match met {
-                Ok(Ok(accepted)) => return accepted,
-                Ok(Err(refused)) => refused,
-                Err(_) => Refused { cause: Cause::Silence, tls: None },
-            },
-            () = place.is_taken() => Refused { cause: Cause::Crowd, tls: None },
+        let refused = match timeout(self.patience, Box::pin(self.meet(stream))).await {
+            Ok(Ok(accepted)) => return accepted,
+            Ok(Err(refused)) => refused,
+            Err(_) => Refused { cause: Cause::Silence, tls: None },
         };
         let why = refused.cause.explain(refused.tls.map(Tls::settings));
         self.refusals.note(self.listener, remote, refused.cause, &why);
@@ -186,6 +174,7 @@ impl Acceptor {
             names: Arc::default(),
             is_for_clients: takes(&self.clients),
             is_for_peers: takes(&self.peers),
+            is_proven: false,
             knows_secret: false,
         }
     }
@@ -239,7 +228,13 @@ impl Acceptor {
                 Ok(false) => return Err(Refused { cause: Cause::Secret, tls }),
                 Err(error) => return Err(Refused { cause: Cause::of(&error), tls }),
             }
-            return Ok(Some(Accepted { knows_secret: true, ..self.secured(stream, tls, is_peers) }));
+            let accepted = self.secured(stream, tls, is_peers);
+            return Ok(Some(Accepted {
+                is_for_clients: false,
+                is_proven: true,
+                knows_secret: true,
+                ..accepted
+            }));
         }
         Ok(Some(self.secured(stream, tls, is_peers)))
     }
@@ -284,6 +279,7 @@ impl Acceptor {
             certificate.filter(|_| tls.is_some_and(|tls| tls.settings().names_users)).map(verify::owner);
         let takes = |party: &Option<Policy>| party.as_ref().is_some_and(Policy::takes_anybody);
         Accepted {
+            is_proven: certificate.is_some(),
             names: names.unwrap_or_default(),
             is_for_clients: !is_peers || takes(&self.clients),
             is_for_peers: is_peers || takes(&self.peers),

@@ -46,8 +46,6 @@ pub enum Cause {
     Secret,
     /// It took too long.
     Silence,
-    /// Too many connected at a time.
-    Crowd,
     /// It went away before the handshake was over, as those do that stop or give up.
     Left,
     /// It said what makes no sense.
@@ -74,7 +72,6 @@ impl Cause {
             Self::Protocol => "protocol",
             Self::Secret => "secret",
             Self::Silence => "silence",
-            Self::Crowd => "crowd",
             Self::Left => "left",
             Self::Broken => "broken",
         }
@@ -156,7 +153,6 @@ impl Cause {
             }
             Self::Secret => OTHER_SECRET,
             Self::Silence => "its handshake took too long",
-            Self::Crowd => "too many others have connected since",
             Self::Left => "it went away during the handshake; its own log may say why",
             Self::Broken => "its handshake makes no sense",
         };

@@ -14,9 +14,8 @@
 //! - Files are looked at every two seconds, by their content, and not watched. That notices links that were
 //!   moved, and files that are replaced one after the other count once they fit each other. A new
 //!   configuration is for new handshakes; connections that are there go on.
-//! - Handshakes are work for strangers. They have 10 seconds, and a bound for each listener, an eighth of the
-//!   node's connections, at which the oldest makes room for the newest. An address that is refused is named
-//!   once a minute in the log.
+//! - Handshakes are work for strangers. They have 10 seconds, and the node bounds their number. An address
+//!   that is refused is named once a minute in the log.
 //! - Sessions are not taken up again where a certificate is demanded, nor between members: that would pass by
 //!   the look at it.
 
@@ -24,7 +23,6 @@ mod accept;
 mod cause;
 mod connect;
 mod files;
-mod handshakes;
 mod refusals;
 mod secret;
 mod self_signed;

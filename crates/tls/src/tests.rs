@@ -13,7 +13,6 @@ use rustls::{ClientConfig, RootCertStore};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use super::*;
@@ -183,7 +182,7 @@ async fn a_certificate_says_who_its_owner_is() {
     let own = folder.issue("billing", Role::Client, &["spiffe://example.org/billing"]);
     let accepted = door.accepts(client(&folder.authority, Some(&own))).await;
     assert_eq!(*accepted.names, ["billing", "spiffe://example.org/billing"]);
-    assert!(accepted.is_for_clients && !accepted.is_for_peers);
+    assert!(accepted.is_for_clients && !accepted.is_for_peers && accepted.is_proven);
     assert_eq!(door.refuses(client(&folder.authority, None)).await, Cause::NoCertificate);
     let stranger = Folder::new().issue("billing", Role::Client, &[]);
     assert_eq!(door.refuses(client(&folder.authority, Some(&stranger))).await, Cause::UnknownAuthority);
@@ -435,27 +434,6 @@ async fn handshakes_have_a_deadline() {
         assert!(door.meet(silent).await.0.is_none());
     }
     assert_eq!(door.refusals.counts(), [(Cause::Silence, 3)]);
-}
-
-#[tokio::test]
-async fn handshakes_beyond_their_number_end_the_oldest() {
-    let folder = Folder::new();
-    let tls = Some(Tls::load(folder.member("kv1")).unwrap());
-    let refusals = Arc::<Refusals>::default();
-    let clients = Some(Policy { tls, allows_plain_text: false });
-    let acceptor = Acceptor::new("test", &[HTTP_1], clients, None, Arc::clone(&refusals));
-    // An eighth of them is 17.
-    let acceptor = Arc::new(acceptor.with_patience(2 * PATIENCE).with_connections(8 * 17));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (mut silent, mut handshakes) = (Vec::new(), JoinSet::new());
-    for number in 0..18 {
-        silent.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        let ((stream, _), acceptor) = (listener.accept().await.unwrap(), Arc::clone(&acceptor));
-        handshakes.spawn(async move { (number, acceptor.accept(stream).await.is_some()) });
-    }
-    let ended = tokio::time::timeout(PATIENCE, handshakes.join_next()).await.expect("one makes room");
-    assert_eq!(ended.unwrap().unwrap(), (0, false));
-    assert_eq!(refusals.counts(), [(Cause::Crowd, 1)]);
 }
 
 /// Members that call each other, and how their port is served.

@@ -382,13 +382,7 @@ impl Serialize for Touched {
 impl Line {
     /// Adds who asks for what.
     pub(super) fn touch(&mut self, author: Option<&Author>, request: Request<'_>) {
-        match author {
-            Some(Author::User { name, at: _ }) if self.user.as_ref() != Some(name) => {
-                self.user = Some(name.clone());
-            }
-            Some(Author::Operator) => self.is_operator = true,
-            Some(Author::User { .. } | Author::Anyone) | None => {}
-        }
+        self.name(author);
         let mut note = |need: Need<'_>| {
             let Some(touched) = Touched::of(&need) else { return Ok(()) };
             if self.touched.contains(&touched) {
@@ -403,6 +397,17 @@ impl Line {
         };
         // It ends early if there are too many.
         let _ = request.ask(&mut note);
+    }
+
+    /// Takes note of who asks.
+    pub(super) fn name(&mut self, author: Option<&Author>) {
+        match author {
+            Some(Author::User { name, at: _ }) if self.user.as_ref() != Some(name) => {
+                self.user = Some(name.clone());
+            }
+            Some(Author::Operator) => self.is_operator = true,
+            Some(Author::User { .. } | Author::Anyone) | None => {}
+        }
     }
 }
 

@@ -18,7 +18,7 @@ const MANY_USERS: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct Shares {
     max_requests: usize,
-    max_bytes: usize,
+    pub(super) max_bytes: usize,
     all: Arc<InflightBytes>,
     users: Mutex<HashMap<String, Arc<Share>>>,
     refusals: Refusals,
@@ -102,6 +102,13 @@ impl UserPermit {
         fits
     }
 
+    /// Gives its bytes back.
+    pub(super) fn release(&mut self) {
+        if let Some(own) = &self.share.bytes {
+            own.leave_alone(std::mem::take(&mut self.bytes));
+        }
+    }
+
     /// The name of the user.
     pub(super) fn user(&self) -> &str {
         &self.share.user
@@ -115,8 +122,6 @@ impl UserPermit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        if let Some(own) = &self.share.bytes {
-            own.leave_alone(self.bytes);
-        }
+        self.release();
     }
 }

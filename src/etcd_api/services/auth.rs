@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::Context;
 use super::context::{Reply, Services};
 use crate::access::{AccessChange, Grant, ROOT, Right};
+use crate::edge::connections::Pass;
 use crate::error::Error;
 use crate::etcd_api::envelope::Envelope;
 use crate::keyspace::KeyRange;
@@ -78,8 +79,10 @@ impl Auth for Services {
             visit.note_login(&request.get_ref().name);
         }
         let from = Envelope::of(request.extensions()).client.holder();
+        let pass = Envelope::of(request.extensions()).pass().cloned();
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.context.service().log_in(&name, &password, from).await?;
+        let token =
+            Pass::log_in(pass.as_deref(), self.context.service().log_in(&name, &password, from)).await?;
         Ok(Response::new(pb::AuthenticateResponse { header: Some(self.context.header_now()), token }))
     }
 

@@ -28,9 +28,11 @@ impl Context {
         // One that can't be read is a wrong one, and not none.
         let given = |name: &str| request.metadata().get(name).map(|value| value.to_str().unwrap_or_default());
         let shown = given("authorization").or_else(|| given("token")).map(Credentials::of_authorization);
-        let Envelope { client, visit, .. } = Envelope::of(request.extensions());
+        let envelope @ Envelope { client, visit, .. } = Envelope::of(request.extensions());
         let credentials = Credentials { client: client.clone(), ..shown.unwrap_or_default() };
-        self.service.caller(credentials).during(visit.clone()).staying(deadline(request.metadata().as_ref()))
+        let caller =
+            self.service.caller(credentials).during(visit.clone()).with_pass(envelope.pass().cloned());
+        caller.staying(deadline(request.metadata().as_ref()))
     }
 
     /// The layer that carries requests out, for what is no caller's.

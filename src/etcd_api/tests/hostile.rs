@@ -12,7 +12,8 @@ use tonic::Code;
 
 use super::lifecycle::websocket;
 use super::*;
-use crate::edge::descriptors::{Connections, Shares};
+use crate::edge::connections::Connections;
+use crate::edge::descriptors::Shares;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -183,10 +184,31 @@ async fn a_call_that_never_arrives_gives_its_place_back() {
 }
 
 #[tokio::test]
+async fn a_call_in_json_has_its_place_while_its_body_stalls() {
+    let fixture =
+        Fixture::with(EtcdOptions { body_patience: 2 * PATIENCE, ..limits() }, ServerOptions::default());
+    let in_flight = async |calls| {
+        while fixture.api.traffic().inflight() != calls {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let mut stream = TcpStream::connect(fixture.addr()).await.unwrap();
+    stream.write_all(b"POST /v3/lock/lock HTTP/1.1\r\nHost: h\r\nContent-Length: 9\r\n\r\n{").await.unwrap();
+    timeout(PATIENCE, in_flight(1)).await.unwrap();
+    drop(stream);
+    timeout(PATIENCE, in_flight(0)).await.unwrap();
+}
+
+#[tokio::test]
 async fn connections_are_bounded() {
-    let connections = Connections::new(Shares { state: 0, log: 0, clients: 2, peers: 0, guests: 0 });
+    let connections = Connections::new(Shares { state: 0, log: 0, clients: 2, spare: 1 });
     let fixture = Fixture::with(limits(), ServerOptions { connections, ..ServerOptions::default() });
-    let kept = [fixture.channel().await, fixture.channel().await];
+    let mut kept = Vec::new();
+    for _ in 0..2 {
+        let addr = fixture.addr();
+        let streaming = tokio::task::spawn_blocking(move || websocket(addr, "/v3/watch", None).unwrap());
+        kept.push(streaming.await.unwrap());
+    }
     let mut third = TcpStream::connect(fixture.addr()).await.unwrap();
     assert_eq!(read_to_end(&mut third).await, b"");
     drop(kept);

@@ -19,7 +19,8 @@ use tungstenite::client::IntoClientRequest as _;
 use super::*;
 use crate::command::AlarmKind;
 use crate::config::ConsoleMode;
-use crate::edge::descriptors::{Connections, Shares};
+use crate::edge::connections::Connections;
+use crate::edge::descriptors::Shares;
 use crate::edge::inflight::InflightBytes;
 use crate::network::{HttpOptions, etcd_gateway, start_peer};
 

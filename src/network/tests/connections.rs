@@ -9,7 +9,7 @@ use crate::network::server::Patience;
 
 /// A server with few places, on which heads may take a tenth of a second.
 fn small(clients: usize) -> Fixture {
-    let shares = Shares { state: 0, log: 0, clients, peers: 1, guests: 1 };
+    let shares = Shares { state: 0, log: 0, clients, spare: 2 };
     let patience = Patience { head: Duration::from_millis(100), ..Patience::default() };
     Setup { shares, patience, ..Setup::default() }.start()
 }
@@ -24,10 +24,7 @@ fn the_longest_idle_connection_makes_room_for_another() {
     };
     let mut first = answered().unwrap();
     let _second = answered().unwrap();
-    // Connections that were busy a moment ago stay.
-    let mut others = Vec::new();
-    eventually(|| answered().is_some());
-    others.extend(answered());
+    let _third = answered().unwrap();
     assert!(first.is_closed());
 }
 

@@ -1,0 +1,553 @@
+//! The connections of all ports, and the share of strangers: callers who have proven nothing.
+//!
+//! A connection begins as a stranger's. It is proven by its first valid login, token or certificate, and
+//! where everybody may call by the end of its handshake. A call without valid credentials is a stranger's on
+//! any connection, for a proxy carries those of all its clients. Strangers' connections and calls come out of
+//! one pool, in which each kind makes room for its own (`crowd`), so that a flood of streams ends no
+//! handshake.
+//!
+//! Proven clients have a bounded number of places, where the one that has been idle longest makes room. The
+//! other descriptors are for members, who never make room, and for newcomers, so that a member always finds a
+//! way in.
+
+use std::collections::HashMap;
+use std::ops::Deref;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+use super::bound::Bound;
+use super::client::Client;
+use super::crowd::{Crowd, Ticket};
+use super::descriptors::{self, Shares};
+use super::inflight::Holder;
+use super::refusals::Refusals;
+use crate::access::Author;
+use crate::metrics::Figures;
+
+/// The most connections of strangers. Three quarters of them are more than the logins that may wait.
+const STRANGERS_CONNECTIONS: usize = 1_500;
+/// The bytes of all calls of strangers, with their heads and bodies.
+const STRANGERS_BYTES: usize = 16 << 20;
+/// The memory that a call takes besides, and each field of its head.
+const CALL_BYTES: usize = 10 << 10;
+const FIELD_BYTES: usize = 128;
+
+/// How long a connection must have been idle to make room. A client at work sends its next request sooner.
+const REST: Duration = Duration::from_millis(100);
+/// The time between two warnings of refused connections.
+const WARNING_PAUSE: Duration = Duration::from_secs(10);
+
+/// The headers that may hold credentials, in the order in which they count.
+const CREDENTIALS: [&str; 4] =
+    ["authorization", "token", "grpc-metadata-authorization", "grpc-metadata-token"];
+
+/// Tells strangers from known callers, without waiting for anything.
+pub trait Doorkeeper: Send + Sync {
+    /// Whether callers are asked who they are.
+    fn asks(&self) -> bool;
+
+    /// The caller who shows `authorization` or its certificate; `None` if that is nobody, or not known yet.
+    fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author>;
+}
+
+/// The places for connections, of all listeners together.
+#[derive(Debug)]
+pub struct Connections {
+    shares: Shares,
+    descriptors: Arc<Semaphore>,
+    /// The connections of proven clients, by their numbers.
+    clients: Mutex<HashMap<u64, Arc<Link>>>,
+    newcomers: Arc<Crowd>,
+    calls: Arc<Crowd>,
+    /// Everybody may call until there is one.
+    keeper: OnceLock<(Weak<dyn Doorkeeper>, Refusals)>,
+    begun: Instant,
+    next: AtomicU64,
+    refused: AtomicU64,
+    warned: Mutex<Option<Instant>>,
+}
+
+impl Connections {
+    /// As many places as `shares` has.
+    pub fn new(shares: Shares) -> Arc<Self> {
+        Arc::new(Self {
+            shares,
+            descriptors: Arc::new(Semaphore::new(shares.clients + shares.spare)),
+            clients: Mutex::default(),
+            newcomers: Crowd::new(STRANGERS_CONNECTIONS),
+            calls: Crowd::new(STRANGERS_BYTES),
+            keeper: OnceLock::new(),
+            begun: Instant::now(),
+            next: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            warned: Mutex::new(None),
+        })
+    }
+
+    /// Has `keeper` tell who is a stranger from now on. Strangers who make room count among `refusals`.
+    pub fn keep_by(&self, keeper: &Arc<impl Doorkeeper + 'static>, refusals: Refusals) {
+        let keeper = Arc::downgrade(keeper);
+        self.keeper.get_or_init(|| (keeper, refusals));
+    }
+
+    /// A place for a connection that has just come from `address`; `None`, and counted, if nobody makes room.
+    pub async fn admit(self: &Arc<Self>, address: Holder) -> Option<ConnectionPermit> {
+        let descriptor = match Arc::clone(&self.descriptors).try_acquire_owned() {
+            Ok(free) => free,
+            // Until the other one is closed, or a flood could take the descriptors of the files.
+            Err(_) if self.newcomers.make_room() || self.close_an_idle_one(&mut self.clients.lock()) => {
+                Arc::clone(&self.descriptors).acquire_owned().await.ok()?
+            }
+            Err(_) => {
+                self.refuse();
+                return None;
+            }
+        };
+        let cut = CancellationToken::new();
+        let link = Link {
+            of: Arc::clone(self),
+            number: self.next.fetch_add(1, Relaxed),
+            address,
+            ticket: self.newcomers.enter((address, 0), 1, self.ending(&cut)),
+            cut,
+            is_proven: AtomicBool::new(false),
+            is_member: AtomicBool::new(false),
+            requests: AtomicUsize::new(0),
+            is_blocked: AtomicBool::new(false),
+            used: AtomicU64::new(0),
+        };
+        Some(ConnectionPermit { link: Arc::new(link), _descriptor: descriptor })
+    }
+
+    /// Counts a connection that was refused, and warns of it now and then.
+    pub fn refuse(&self) {
+        let refused = self.refused.fetch_add(1, Relaxed) + 1;
+        let mut warned = self.warned.lock();
+        if warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
+            *warned = Some(Instant::now());
+            tracing::warn!(
+                places = self.shares.clients,
+                refused,
+                "connections are refused, as clients have taken all places; raise `ulimit -n`"
+            );
+        }
+    }
+
+    /// The most connections that may be open.
+    pub fn most(&self) -> usize {
+        self.shares.clients + self.shares.spare
+    }
+
+    /// Adds what is counted here to the node's figures.
+    pub fn figures(&self, out: &mut Figures) {
+        let open = self.most() - self.descriptors.available_permits();
+        out.gauge("connections", "Connections that clients and peers have made", open);
+        out.gauge("connections_max", "The most connections before further ones are refused", self.most());
+        let refused = "Connections that were refused because there were too many";
+        out.counter("connections_refused", refused, self.refused.load(Relaxed));
+        out.process_gauge("open_fds", "Files that the process has open", descriptors::open_files());
+        out.process_gauge("max_fds", "Files that the process may have open", descriptors::limit());
+    }
+
+    /// The doorkeeper, while callers are asked who they are.
+    fn asking(&self) -> Option<Arc<dyn Doorkeeper>> {
+        self.keeper.get()?.0.upgrade().filter(|keeper| keeper.asks())
+    }
+
+    /// The way in which a stranger makes room, whose connection or call ends with `end`.
+    fn ending(&self, end: &CancellationToken) -> impl FnOnce() + Send + use<> {
+        let (end, refusals) = (end.clone(), self.keeper.get().map(|(_, refusals)| refusals.clone()));
+        move || {
+            end.cancel();
+            if let Some(refusals) = refusals {
+                refusals.count(Bound::Strangers, None);
+            }
+        }
+    }
+
+    /// Closes the one of `clients` that has been idle longest; false if none is.
+    fn close_an_idle_one(&self, clients: &mut HashMap<u64, Arc<Link>>) -> bool {
+        let now = self.now();
+        let idle = clients.values().filter(|link| link.requests.load(Relaxed) == 0 && !link.is_blocked());
+        let longest = idle.map(|link| (link.used.load(Relaxed), link.number)).min();
+        let rested = longest.filter(|(used, _)| used + REST.as_micros() as u64 <= now);
+        rested.and_then(|(_, number)| clients.remove(&number)).inspect(|link| link.cut()).is_some()
+    }
+
+    /// Microseconds since the start.
+    fn now(&self) -> u64 {
+        self.begun.elapsed().as_micros() as u64
+    }
+}
+
+/// A connection's descriptor, to be dropped when it is closed.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    link: Arc<Link>,
+    _descriptor: OwnedSemaphorePermit,
+}
+
+impl Deref for ConnectionPermit {
+    type Target = Arc<Link>;
+
+    fn deref(&self) -> &Arc<Link> {
+        &self.link
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.cut();
+        self.ticket.leave();
+        self.of.clients.lock().remove(&self.number);
+    }
+}
+
+/// A connection, as the edge knows it.
+pub struct Link {
+    of: Arc<Connections>,
+    number: u64,
+    address: Holder,
+    /// Its place among strangers.
+    ticket: Ticket,
+    cut: CancellationToken,
+    is_proven: AtomicBool,
+    is_member: AtomicBool,
+    /// Its requests that are [`Busy`].
+    requests: AtomicUsize,
+    is_blocked: AtomicBool,
+    /// When it was proven, or its last request ended.
+    used: AtomicU64,
+}
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Link").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl Link {
+    /// Has its front close it, whatever it is doing.
+    pub fn cut(&self) {
+        self.cut.cancel();
+    }
+
+    /// Does `work` until the connection is cut; `None` then. Its front serves it within this.
+    pub async fn until_cut<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.cut.cancelled() => None,
+            done = work => Some(done),
+        }
+    }
+
+    /// Notes that its handshake is over, in which it `is_certified` or not. False if it needs a client's
+    /// place at once and there is none.
+    pub async fn settle(self: &Arc<Self>, is_certified: bool, is_for_clients: bool) -> bool {
+        if is_certified && !is_for_clients {
+            self.prove_member();
+        }
+        let is_client = is_for_clients && (is_certified || self.of.asking().is_none());
+        if !is_client || self.prove() {
+            return true;
+        }
+        // Those that have only just become idle can make room then.
+        tokio::time::sleep(REST).await;
+        self.prove()
+    }
+
+    /// Whether it has left the strangers.
+    pub fn is_proven(&self) -> bool {
+        self.is_proven.load(Relaxed)
+    }
+
+    /// Notes that a member speaks on it.
+    pub fn prove_member(&self) {
+        if !self.is_member.load(Relaxed) {
+            self.is_member.store(true, Relaxed);
+            self.is_proven.store(true, Relaxed);
+            self.ticket.leave();
+            self.of.clients.lock().remove(&self.number);
+        }
+    }
+
+    /// Gives it a place among clients, unless it has one; false if there is none.
+    fn prove(self: &Arc<Self>) -> bool {
+        if self.is_proven() {
+            return true;
+        }
+        let mut clients = self.of.clients.lock();
+        if self.is_proven() {
+            return true;
+        }
+        if self.cut.is_cancelled()
+            || (clients.len() >= self.of.shares.clients && !self.of.close_an_idle_one(&mut clients))
+        {
+            return false;
+        }
+        self.ticket.leave();
+        self.used.store(self.of.now(), Relaxed);
+        self.is_proven.store(true, Relaxed);
+        clients.insert(self.number, Arc::clone(self));
+        true
+    }
+
+    /// Whether bytes wait for the other side to take them.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Relaxed)
+    }
+
+    /// Notes whether they do.
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.is_blocked.store(is_blocked, Relaxed);
+    }
+
+    /// Notes a request, during which the connection is not idle.
+    pub fn busy(self: &Arc<Self>) -> Busy {
+        self.requests.fetch_add(1, Relaxed);
+        Busy(Arc::clone(self))
+    }
+
+    /// Looks at the head of a call of `client`; `None` if its connection needs a place and finds none.
+    ///
+    /// `header` finds a field of the head, and `sizes` are the bytes of each. A call that `is_alone` on its
+    /// connection, as over HTTP/1.1, makes room together with it.
+    pub fn receive<'a>(
+        self: &Arc<Self>,
+        client: &Client,
+        header: impl Fn(&'static str) -> Option<&'a [u8]>,
+        sizes: impl Iterator<Item = usize>,
+        is_alone: bool,
+    ) -> Option<Standing> {
+        let author = self.of.asking().map_or(Some(Author::Anyone), |keeper| {
+            let shown = CREDENTIALS.into_iter().find_map(header);
+            keeper.knows(shown.map(|value| str::from_utf8(value).unwrap_or_default()), client)
+        });
+        if let Some(author) = author {
+            return self.prove().then(|| Standing::Known { author, _busy: self.busy() });
+        }
+        let end = if is_alone { self.cut.clone() } else { CancellationToken::new() };
+        let weight = CALL_BYTES + sizes.map(|bytes| bytes + FIELD_BYTES).sum::<usize>();
+        let ticket = self.of.calls.enter((self.address, self.number), weight, self.of.ending(&end));
+        Some(Standing::Stranger(Arc::new(Pass {
+            link: Arc::clone(self),
+            ticket,
+            end,
+            busy: OnceLock::new(),
+        })))
+    }
+
+    /// Counts it as refused.
+    pub fn refuse(&self) {
+        self.of.refuse();
+    }
+}
+
+/// A request that keeps its connection from making room, until the last clone is dropped.
+#[derive(Debug)]
+pub struct Busy(Arc<Link>);
+
+impl Clone for Busy {
+    fn clone(&self) -> Self {
+        self.0.busy()
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.used.store(self.0.of.now(), Relaxed);
+        self.0.requests.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The caller of a call, as far as its head tells. Its front keeps this until the answer has left.
+#[derive(Debug, Clone)]
+pub enum Standing {
+    /// Somebody who may call.
+    Known {
+        /// Who it is.
+        author: Author,
+        /// Keeps its connection open.
+        _busy: Busy,
+    },
+    /// Somebody who has proven nothing so far.
+    Stranger(Arc<Pass>),
+}
+
+impl Standing {
+    /// The place of the call among those of strangers, if it has one.
+    pub fn pass(&self) -> Option<&Arc<Pass>> {
+        match self {
+            Self::Known { .. } => None,
+            Self::Stranger(pass) => Some(pass),
+        }
+    }
+}
+
+/// The place of a stranger's call, until it is dropped or its caller is proven.
+#[derive(Debug)]
+pub struct Pass {
+    link: Arc<Link>,
+    ticket: Ticket,
+    end: CancellationToken,
+    busy: OnceLock<Busy>,
+}
+
+impl Pass {
+    /// Waits until the call has to make room.
+    pub async fn displaced(&self) {
+        self.end.cancelled().await;
+    }
+
+    /// Counts `bytes` more, of its request or its answer.
+    pub fn grow(&self, bytes: usize) {
+        self.ticket.grow(bytes);
+    }
+
+    /// Keeps the call and its connection from making room while `check` looks at a login. Both are proven if
+    /// that ends well.
+    ///
+    /// # Errors
+    /// Those of `check`.
+    pub async fn log_in<T, E>(
+        pass: Option<&Self>,
+        check: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let checking = pass.map(Checking::begin);
+        let found = check.await?;
+        if let Some(Checking { pass, .. }) = &checking {
+            pass.prove();
+        }
+        Ok(found)
+    }
+
+    /// Notes that the caller has turned out to be known. A connection that finds no place stays a stranger's,
+    /// and its next call is refused.
+    pub fn prove(&self) {
+        self.busy.get_or_init(|| {
+            self.ticket.leave();
+            let busy = self.link.busy();
+            self.link.prove();
+            busy
+        });
+    }
+}
+
+/// The time during which a login is checked.
+struct Checking<'a> {
+    pass: &'a Pass,
+    _busy: Busy,
+}
+
+impl<'a> Checking<'a> {
+    fn begin(pass: &'a Pass) -> Self {
+        pass.ticket.check(true);
+        pass.link.ticket.check(true);
+        Self { pass, _busy: pass.link.busy() }
+    }
+}
+
+impl Drop for Checking<'_> {
+    fn drop(&mut self) {
+        self.pass.ticket.check(false);
+        self.pass.link.ticket.check(false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// Knows those who show the word "right".
+    struct Keeper;
+
+    impl Doorkeeper for Keeper {
+        fn asks(&self) -> bool {
+            true
+        }
+
+        fn knows(self: Arc<Self>, authorization: Option<&str>, _: &Client) -> Option<Author> {
+            (authorization == Some("right")).then_some(Author::Operator)
+        }
+    }
+
+    fn places(clients: usize, spare: usize) -> Arc<Connections> {
+        Connections::new(Shares { state: 0, log: 0, clients, spare })
+    }
+
+    fn admit(connections: &Arc<Connections>) -> ConnectionPermit {
+        connections.admit(Holder::default()).now_or_never().unwrap().unwrap()
+    }
+
+    fn call(link: &Arc<Link>, shown: &str, is_alone: bool) -> Option<Standing> {
+        link.receive(&Client::default(), |_| Some(shown.as_bytes()), [].into_iter(), is_alone)
+    }
+
+    fn is_cut(link: &Link) -> bool {
+        link.until_cut(async {}).now_or_never().unwrap().is_none()
+    }
+
+    #[tokio::test]
+    async fn only_strangers_make_room_and_their_descriptors_count_until_they_are_closed() {
+        let (connections, keeper) = (places(2, 4), Arc::new(Keeper));
+        connections.keep_by(&keeper, Refusals::new(1));
+        let all @ [member, certified, user, logging_in, ..] = &[(); 4].map(|()| admit(&connections));
+        let [oldest, other] = [(); 2].map(|()| admit(&connections));
+        assert!(member.settle(true, false).await && certified.settle(true, true).await);
+        assert!(oldest.settle(false, true).await);
+        let _at_work = [certified, user].map(|link| call(link, "right", true).unwrap());
+        assert!(call(&other, "right", true).is_none(), "clients have no more places");
+        let login = call(logging_in, "", true).unwrap();
+        let check = std::future::pending::<Result<(), ()>>();
+        let mut check = Box::pin(Pass::log_in(login.pass().map(Arc::as_ref), check));
+        assert!((&mut check).now_or_never().is_none());
+
+        let mut next = Box::pin(connections.admit(Holder::default()));
+        assert!((&mut next).now_or_never().is_none() && is_cut(&oldest));
+        drop(oldest);
+        assert!(next.await.is_some() && !is_cut(&other) && !all.iter().any(|link| is_cut(link)));
+    }
+
+    #[tokio::test]
+    async fn where_everybody_may_call_the_connection_that_is_idle_longest_makes_room() {
+        let connections = places(3, 1);
+        let [at_work, idle, later, new] = [(); 4].map(|()| admit(&connections));
+        let _request = call(&at_work, "", true).unwrap();
+        for link in [&idle, &later, &new] {
+            assert!(link.settle(false, true).await);
+        }
+        assert_eq!([&at_work, &idle, &later].map(|link| is_cut(link)), [false, true, false]);
+    }
+
+    #[test]
+    fn strangers_connections_are_bounded_however_many_descriptors_there_are() {
+        let connections = places(2 * STRANGERS_CONNECTIONS, 0);
+        let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
+        assert_eq!(all.iter().position(|link| !is_cut(link)), Some(2));
+    }
+
+    #[test]
+    fn strangers_calls_are_bounded_on_proven_connections_too() {
+        let (connections, keeper) = (places(2, 0), Arc::new(Keeper));
+        connections.keep_by(&keeper, Refusals::new(1));
+        let [single, shared] = [(); 2].map(|()| admit(&connections));
+        let _known = [&single, &shared].map(|link| call(link, "right", false));
+        let _alone = call(&single, "wrong", true);
+        let calls: Vec<_> =
+            (0..STRANGERS_BYTES / CALL_BYTES).map(|_| call(&shared, "wrong", false)).collect();
+        let passes: Vec<_> = calls.iter().flatten().filter_map(Standing::pass).collect();
+        passes[1].prove();
+        passes[9].grow(2 * CALL_BYTES);
+        let ended = passes[..4].iter().map(|pass| pass.displaced().now_or_never().is_some());
+        assert_eq!(ended.collect::<Vec<_>>(), [true, false, true, false]);
+        assert!(!is_cut(&single) && !is_cut(&shared));
+    }
+}
