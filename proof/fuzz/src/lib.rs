@@ -93,10 +93,49 @@ pub mod service {
     }
 }
 
-/// etcd's messages to requests of ours, and outcomes back.
+/// The first look at the bytes of etcd's clients; their messages to requests of ours, and outcomes back.
 #[path = "../../../src/etcd_api"]
 pub mod etcd_api {
+    mod authority;
     mod refusals;
+
+    use std::task::{Context, Waker};
+
+    use tokio::io::ReadBuf;
+
+    /// The bytes that the library gets, `room` at a time, from a connection that brings `sent` in parts of
+    /// `size`.
+    pub fn read_connection(sent: &[u8], size: usize, room: usize) -> Vec<u8> {
+        let (mut lenient, mut read, mut room) = (authority::Lenient::default(), Vec::new(), vec![0; room]);
+        let (mut stream, context) = (Parts(sent, size), &mut Context::from_waker(Waker::noop()));
+        loop {
+            let mut buffer = ReadBuf::new(&mut room);
+            assert!(
+                lenient.poll_read(&mut stream, context, &mut buffer, &mut 1).is_ready(),
+                "it never stalls"
+            );
+            if buffer.filled().is_empty() {
+                return read;
+            }
+            read.extend_from_slice(buffer.filled());
+        }
+    }
+
+    /// Bytes that arrive in parts of a size.
+    struct Parts<'a>(&'a [u8], usize);
+
+    impl tokio::io::AsyncRead for Parts<'_> {
+        fn poll_read(
+            mut self: std::pin::Pin<&mut Self>,
+            _: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> std::task::Poll<std::io::Result<()>> {
+            let (part, rest) = self.0.split_at(self.1.min(self.0.len()).min(buffer.remaining()));
+            buffer.put_slice(part);
+            self.0 = rest;
+            Ok(()).into()
+        }
+    }
 
     pub mod services {
         mod convert;
