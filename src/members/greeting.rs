@@ -6,21 +6,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::Members;
 use crate::error::Error;
-use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, Purpose};
+use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, GREETING_PATIENCE, Purpose};
 use crate::openraft_network::{JoinError, Transport};
 use crate::store::data_dir::{ClusterId, LogPosition};
 use crate::store::roster::Roster;
 use crate::{LogId, NodeId};
-
-/// How long a peer may take to say who it is.
-const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The message to a node whose introduction is wanted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -231,7 +227,7 @@ pub(crate) async fn greet(
     invitation: Option<Invitation>,
 ) -> Result<Introduction, CallError> {
     let greeting = Greeting { invitation };
-    let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, PATIENCE).await?;
+    let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, GREETING_PATIENCE).await?;
     serde_json::from_slice(&answer).map_err(|error| {
         let reason = format!("it is no Kvorum node: {error}");
         CallError::Broken { target: id, addr: addr.to_owned(), reason }

@@ -287,7 +287,7 @@ impl Inbound {
         };
         let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
         let given = headers.bearer.unwrap_or_default();
-        members_key::admits(key, given, from, self.inner.data.node_id())
+        members_key::admits(key, given, from, (self.inner.data.node_id(), self.inner.suffrage.run()))
             .then_some(())
             .ok_or(Refusal::Unauthorized)
     }

@@ -2,9 +2,9 @@
 //! are.
 //!
 //! Such links may be plain text, and a stranger may listen at the address of a member that is away. So a call
-//! shows a pass in place of the key: a MAC of its sender and its receiver, which is good at no other node.
-//! That is less than a secret gives. The pass can be shown again at the node that it was meant for, and a
-//! node that has no key yet believes everybody.
+//! shows a pass in place of the key: a MAC of its sender, its receiver and the receiver's run. It is good at no
+//! other node, and not at that one when it is back. That is less than a secret gives: somebody on the wire can
+//! show a pass again, and a node that has no key yet believes everybody.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,17 +20,17 @@ use crate::access::AccessChange;
 use crate::command::Write;
 use crate::store::RocksLogStore;
 
-/// The text that node `from` shows to node `to`.
-pub(super) fn pass(key: &str, from: NodeId, to: NodeId) -> String {
+/// The text that node `from` shows to node `to` during that one's `run`.
+pub(super) fn pass(key: &str, from: NodeId, (to, run): (NodeId, &str)) -> String {
     let mac = Hmac::<Sha256>::new_from_slice(key.as_bytes()).expect("a key may have any length");
-    STANDARD
-        .encode(mac.chain_update(from.to_le_bytes()).chain_update(to.to_le_bytes()).finalize().into_bytes())
+    let mac = mac.chain_update(from.to_le_bytes()).chain_update(to.to_le_bytes()).chain_update(run);
+    STANDARD.encode(mac.finalize().into_bytes())
 }
 
-/// Whether `given` makes node `from` a member at node `to`. Members show the key itself until all of them
-/// understand passes.
-pub(super) fn admits(key: &str, given: &str, from: NodeId, to: NodeId) -> bool {
-    [key, &pass(key, from, to)].iter().any(|right| right.as_bytes().ct_eq(given.as_bytes()).into())
+/// Whether `given` makes node `from` a member at this node and its run. Members show the key itself until all
+/// of them understand passes.
+pub(super) fn admits(key: &str, given: &str, from: NodeId, here: (NodeId, &str)) -> bool {
+    [key, &pass(key, from, here)].iter().any(|right| right.as_bytes().ct_eq(given.as_bytes()).into())
 }
 
 /// The key in the entries of `log` from index `from` on, if they have one and can be read.
@@ -59,11 +59,13 @@ mod tests {
     use crate::replica::testing::{NOWHERE, Node};
 
     #[test]
-    fn a_pass_is_good_from_one_node_to_one_other() {
-        let pass = pass("key", 1, 2);
-        assert!(admits("key", &pass, 1, 2) && admits("key", "key", 1, 2));
-        for (key, from, to) in [("key", 1, 3), ("key", 3, 2), ("key", 2, 1), ("another", 1, 2)] {
-            assert!(!admits(key, &pass, from, to), "{key}, from {from} to {to}");
+    fn a_pass_is_good_from_one_node_to_one_run_of_one_other() {
+        let pass = pass("key", 1, (2, "a"));
+        assert!(admits("key", &pass, 1, (2, "a")) && admits("key", "key", 1, (2, "a")));
+        for (key, from, here) in
+            [("key", 1, (3, "a")), ("key", 3, (2, "a")), ("key", 1, (2, "b")), ("another", 1, (2, "a"))]
+        {
+            assert!(!admits(key, &pass, from, here), "{key}, from {from} to {here:?}");
         }
     }
 

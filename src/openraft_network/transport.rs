@@ -3,6 +3,7 @@
 //! Knows addresses, headers, deadlines and status codes; knows nothing of what
 //! the messages mean. Every call has a deadline.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -13,8 +14,9 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub use super::carrier::AnswerBody;
 use super::carrier::{Carrier, Lost};
@@ -35,6 +37,12 @@ pub const ANY_NODE: NodeId = 0;
 
 /// The path on which nodes get to know each other.
 pub const GREETING: &str = "/introduce";
+
+/// How long a peer may take to say who it is.
+pub const GREETING_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The most that is read of a refusal, or of an introduction for its run.
+const MAX_WORDS_BYTES: usize = 64 << 10;
 
 /// The path on which a node asks to be taken into a cluster.
 pub const JOIN: &str = "/join";
@@ -145,6 +153,8 @@ struct Inner {
     addr: OnceLock<HeaderValue>,
     /// The members' key, if this node had it in its log and not in its state when it started.
     logged_key: OnceLock<String>,
+    /// The runs of peers that have demanded a pass.
+    runs: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl Transport {
@@ -162,6 +172,7 @@ impl Transport {
                 store: OnceLock::new(),
                 addr: OnceLock::new(),
                 logged_key: OnceLock::new(),
+                runs: Mutex::default(),
             }),
         }
     }
@@ -196,7 +207,26 @@ impl Transport {
             Some(key) => key,
             None => self.inner.logged_key.get()?,
         };
-        bearer(&members_key::pass(key, self.node_id(), target))
+        let runs = self.inner.runs.lock();
+        bearer(&members_key::pass(
+            key,
+            self.node_id(),
+            (target, runs.get(&target).map_or("", String::as_str)),
+        ))
+    }
+
+    /// Asks `target` for its run, after it has refused a pass. It may have been started anew.
+    async fn learn_run(&self, purpose: Purpose, target: NodeId, addr: &str) -> Option<()> {
+        let answer = self.send(purpose, target, addr, GREETING, JSON, whole("{}".into())).await.ok()?;
+        let answer = Limited::new(answer.into_body(), MAX_WORDS_BYTES).collect().await.ok()?.to_bytes();
+        let answer: serde_json::Value = serde_json::from_slice(&answer).ok()?;
+        self.inner.runs.lock().insert(target, answer.get("run")?.as_str()?.to_owned());
+        Some(())
+    }
+
+    /// Whether a call has failed for a pass that this node has shown.
+    fn is_for_pass(&self, target: NodeId, error: &CallError) -> bool {
+        error.code() == Some("unauthorized") && self.authorization(target).is_some()
     }
 
     /// The node that speaks.
@@ -265,6 +295,23 @@ impl Transport {
         content_type: &'static str,
         body: PeerBody,
     ) -> Result<Response<AnswerBody>, CallError> {
+        let sent = self.send(purpose, target, addr, path, content_type, body).await;
+        if sent.as_ref().is_err_and(|error| self.is_for_pass(target, error)) {
+            // For the next call. If that fails, so will the next one, and say why.
+            let _ = timeout(GREETING_PATIENCE, Box::pin(self.learn_run(purpose, target, addr))).await;
+        }
+        sent
+    }
+
+    async fn send(
+        &self,
+        purpose: Purpose,
+        target: NodeId,
+        addr: &str,
+        path: &str,
+        content_type: &'static str,
+        body: PeerBody,
+    ) -> Result<Response<AnswerBody>, CallError> {
         let inner = &self.inner;
         let broken = |reason: String| CallError::Broken { target, addr: addr.to_owned(), reason };
         let mut request = Request::builder()
@@ -308,7 +355,7 @@ impl Transport {
             return Ok(response);
         }
         let status = response.status();
-        let (code, message) = match Limited::new(response.into_body(), 64 << 10).collect().await {
+        let (code, message) = match Limited::new(response.into_body(), MAX_WORDS_BYTES).collect().await {
             Ok(body) => words_of(&body.to_bytes()),
             Err(error) => (None, error.to_string()),
         };
@@ -368,8 +415,12 @@ impl Transport {
         let begun = Instant::now();
         let exchange = async {
             counted.sent(body.len());
-            let body = Full::new(body).map_err(|never| match never {}).boxed_unsync();
-            let response = self.open(purpose, target, addr, path, content_type, body).await?;
+            let open = || self.open(purpose, target, addr, path, content_type, whole(body.clone()));
+            let response = match open().await {
+                // Nothing was done, and the next pass is for the peer's present run.
+                Err(error) if self.is_for_pass(target, &error) => Box::pin(open()).await?,
+                opened => opened?,
+            };
             let body =
                 Limited::new(response.into_body(), MAX_FRAME_BYTES).collect().await.map_err(|error| {
                     CallError::Broken { target, addr: addr.to_owned(), reason: error.to_string() }
@@ -381,11 +432,15 @@ impl Transport {
             }
             Ok(body)
         };
-        tokio::time::timeout(deadline, exchange).await.unwrap_or_else(|_| {
+        timeout(deadline, exchange).await.unwrap_or_else(|_| {
             counted.failed();
             Err(CallError::Timeout { target, addr: addr.to_owned(), after: deadline })
         })
     }
+}
+
+fn whole(body: Bytes) -> PeerBody {
+    Full::new(body).map_err(|never| match never {}).boxed_unsync()
 }
 
 /// The header that shows `text`, if it can stand there.

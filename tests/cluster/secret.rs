@@ -42,7 +42,7 @@ async fn a_listener_at_the_address_of_a_member_hears_neither_the_secret_nor_a_ca
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_secret_such_a_listener_hears_nothing_that_counts_at_another_member() {
+async fn without_a_secret_such_a_listener_hears_nothing_that_counts_at_any_member() {
     let mut cluster = Builder::new().options(|options| options.bcrypt_cost = Some(4)).form(3).await;
     let leader = cluster.leader().await;
     for (path, body) in [
@@ -57,9 +57,16 @@ async fn without_a_secret_such_a_listener_hears_nothing_that_counts_at_another_m
     let lines = heard.iter().flat_map(|words| words.lines());
     let shown: Vec<_> = lines.filter_map(|line| line.strip_prefix("authorization: ")).collect();
     assert!(!shown.is_empty(), "{heard:?}");
-    for shown in shown {
+    cluster.node(away).start().await;
+    let root = [("authorization", "Basic cm9vdDpyb290")];
+    eventually("the node is back, and has the rules", async || {
+        let put = cluster.http.call("PUT", cluster.addr(away), "/v1/kv/k", &root, "v").await;
+        if put.status / 100 == 2 { Ok(()) } else { Err(put.text()) }
+    })
+    .await;
+    for (shown, id) in shown.into_iter().flat_map(|shown| [(shown, leader), (shown, away)]) {
         let headers = [("authorization", shown), ("x-kvorum-from", &from)];
-        let answer = cluster.http.call("POST", cluster.addr(leader), "/peer-status", &headers, "{}").await;
+        let answer = cluster.http.call("POST", cluster.addr(id), "/peer-status", &headers, "{}").await;
         answer.error(401, "unauthorized");
     }
 }
