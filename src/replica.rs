@@ -187,7 +187,8 @@ pub async fn start_replica(
         })?;
     if !demands_secret && store.rules().members_key().is_none() {
         let unapplied = store.applied_index().load(Ordering::Acquire) + 1;
-        if let Some(key) = members_key::logged(log.clone(), unapplied).await {
+        let logged = members_key::logged(log.clone(), unapplied).await;
+        if let Some(key) = logged.or_else(|| members_key::noted(&data).filter(|_| store.is_void())) {
             transport.go_by(key);
         }
     }

@@ -282,9 +282,13 @@ impl Inbound {
     /// callers are asked who they are: nobody else may pass for a member then.
     fn check_key(&self, headers: Headers<'_>) -> Result<(), Refusal> {
         let rules = self.inner.store.rules();
-        let Some(key) = rules.members_key().filter(|_| rules.is_enabled() && !headers.knows_secret) else {
-            return Ok(());
+        let key = if self.inner.store.is_void() {
+            // Nothing tells any more whether callers are asked.
+            self.inner.transport.spare_key()
+        } else {
+            rules.members_key().filter(|_| rules.is_enabled())
         };
+        let Some(key) = key.filter(|_| !headers.knows_secret) else { return Ok(()) };
         let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
         let given = headers.bearer.unwrap_or_default();
         members_key::admits(key, given, from, (self.inner.data.node_id(), self.inner.suffrage.run()))

@@ -18,7 +18,12 @@ use subtle::ConstantTimeEq as _;
 use crate::NodeId;
 use crate::access::AccessChange;
 use crate::command::Write;
+use crate::error::StorageError;
 use crate::store::RocksLogStore;
+use crate::store::data_dir::{DataDir, write_atomically};
+
+/// The file in which the key is noted.
+const NOTE: &str = "members-key";
 
 /// The text that node `from` shows to node `to` during that one's `run`.
 pub(super) fn pass(key: &str, from: NodeId, (to, run): (NodeId, &str)) -> String {
@@ -31,6 +36,23 @@ pub(super) fn pass(key: &str, from: NodeId, (to, run): (NodeId, &str)) -> String
 /// of them understand passes.
 pub(super) fn admits(key: &str, given: &str, from: NodeId, here: (NodeId, &str)) -> bool {
     [key, &pass(key, from, here)].iter().any(|right| right.as_bytes().ct_eq(given.as_bytes()).into())
+}
+
+/// Notes `key` in the data folder, for a start at which damage keeps the state from saying it.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn note(data: &DataDir, key: &str) -> Result<(), StorageError> {
+    if noted(data).as_deref() == Some(key) {
+        Ok(())
+    } else {
+        write_atomically(data.root(), NOTE, key.as_bytes())
+    }
+}
+
+/// The key that was noted there, if one was.
+pub fn noted(data: &DataDir) -> Option<String> {
+    std::fs::read_to_string(data.root().join(NOTE)).ok()
 }
 
 /// The key in the entries of `log` from index `from` on, if they have one and can be read.

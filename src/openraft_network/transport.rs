@@ -151,8 +151,8 @@ struct Inner {
     store: OnceLock<StateMachineStore>,
     /// The address at which peers reach this node.
     addr: OnceLock<HeaderValue>,
-    /// The members' key, if this node had it in its log and not in its state when it started.
-    logged_key: OnceLock<String>,
+    /// The members' key, if this node had it in its folder and not in its state when it started.
+    spare_key: OnceLock<String>,
     /// The runs of peers that have demanded a pass.
     runs: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -171,7 +171,7 @@ impl Transport {
                 withholds_snapshots: AtomicBool::new(false),
                 store: OnceLock::new(),
                 addr: OnceLock::new(),
-                logged_key: OnceLock::new(),
+                spare_key: OnceLock::new(),
                 runs: Mutex::default(),
             }),
         }
@@ -192,10 +192,15 @@ impl Transport {
         }
     }
 
-    /// Goes by this key of the members, which stands in the node's own log, until the state has one.
-    pub fn go_by(&self, logged_key: String) {
+    /// Goes by this key of the members, which comes out of the node's own folder, until the state has one.
+    pub fn go_by(&self, spare_key: String) {
         // Once, when the node starts.
-        let _ = self.inner.logged_key.set(logged_key);
+        let _ = self.inner.spare_key.set(spare_key);
+    }
+
+    /// The key that was given to [`Self::go_by`].
+    pub(super) fn spare_key(&self) -> Option<&str> {
+        self.inner.spare_key.get().map(String::as_str)
     }
 
     /// The proof to `target` that this node is a member, if the members have a key.
@@ -205,7 +210,7 @@ impl Transport {
         let key = match rules.members_key() {
             Some(key) if store.store().feature_level() < PASS_LEVEL => return bearer(key),
             Some(key) => key,
-            None => self.inner.logged_key.get()?,
+            None => self.spare_key()?,
         };
         let runs = self.inner.runs.lock();
         bearer(&members_key::pass(

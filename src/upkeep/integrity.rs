@@ -114,6 +114,7 @@ impl Integrity {
         if let Some(interval) = node.config.storage.compare_interval {
             node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
             node.runtime.spawn(roster::keep(Arc::downgrade(node), view()));
+            node.runtime.spawn(roster::keep_key(Arc::downgrade(node), node.store.watch_rules()));
         }
         if let Some(interval) = node.config.storage.scrub_interval {
             node.runtime.spawn(scrub::run(Arc::downgrade(node), interval));

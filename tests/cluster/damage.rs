@@ -207,6 +207,35 @@ async fn a_damaged_node_and_one_that_is_away_leave_a_majority_and_the_damaged_on
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_state_can_not_be_opened_is_sent_one_where_members_have_a_key_and_no_secret() {
+    let mut cluster = watchful().short_log().options(|options| options.bcrypt_cost = Some(4)).form(3).await;
+    for (path, body) in [
+        ("user/add", json!({ "name": "root", "password": "root" })),
+        ("user/grant", json!({ "user": "root", "role": "root" })),
+    ] {
+        cluster.http.post(cluster.addr(1), &format!("/v3/auth/{path}"), &body).await.ok();
+    }
+    // The entry with the key is purged then.
+    write_through(&cluster, &[1], 50).await;
+    cluster.settle().await;
+    cluster.http.post(cluster.addr(3), "/v1/snapshot", &json!({})).await.ok();
+    assert_eq!(cluster.node(3).terminate().await.0, Some(0));
+    cluster.http.post(cluster.addr(1), "/v3/auth/enable", &json!({})).await.ok();
+    for table in files(&state_of(&cluster.nodes[&3].data_dir()), ".sst") {
+        flip_at(&table, fs::metadata(&table).unwrap().len() - 1);
+    }
+    cluster.node(3).start().await;
+    eventually("the node is mended", async || {
+        let root = [("authorization", "Basic cm9vdDpyb290")];
+        let put = cluster.http.send("PUT", cluster.addr(3), "/v1/kv/k", &root, "v").await;
+        let put = put.map_err(|trouble| trouble.to_string())?;
+        if put.status / 100 == 2 { Ok(()) } else { Err(put.text()) }
+    })
+    .await;
+    assert!(cluster.nodes[&3].log().contains("a sound state was sent to this node"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() {
     let mut cluster = watchful().short_log().form(3).await;
     cluster.put(1, "old", "value").await.ok();

@@ -1,4 +1,4 @@
-//! Keeps the note of who the members are (`store/roster.rs`).
+//! Keeps the notes of who the members are (`store/roster.rs`), and of their key.
 
 use std::sync::{Arc, Weak};
 
@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use crate::consensus::view::View;
 use crate::local::LocalNode;
+use crate::openraft_network::members_key;
 use crate::store::roster::Roster;
 use crate::tasks;
 
@@ -26,6 +27,23 @@ pub(super) async fn keep(node: Weak<LocalNode>, mut view: watch::Receiver<View>)
             }
         }
         if view.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Notes the key of the members once the `rules` have one. Ends then, or when the node has gone.
+pub(super) async fn keep_key(node: Weak<LocalNode>, mut rules: watch::Receiver<u64>) {
+    while let Some(node) = node.upgrade() {
+        let (data, key) = (Arc::clone(&node.data), node.store.rules().members_key().map(str::to_owned));
+        drop(node);
+        if let Some(key) = key {
+            match tasks::spawn_blocking(move || members_key::note(&data, &key)).await {
+                Ok(Err(error)) => tracing::warn!(%error, "the key of the members can't be noted"),
+                Ok(Ok(())) | Err(_) => return,
+            }
+        }
+        if rules.changed().await.is_err() {
             return;
         }
     }
