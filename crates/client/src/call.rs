@@ -357,7 +357,10 @@ impl Client {
         let started = Instant::now();
         let attempt = self.attempt_as(shown, call, endpoint, limit).await;
         let Attempt::Final(error) = &attempt else { return attempt };
-        let Some(otherwise) = self.credentials.after(call.field, error) else { return attempt };
+        let Some(otherwise) = self.credentials.after(call.field, call.effect.changes_something(), error)
+        else {
+            return attempt;
+        };
         self.attempt_as(Some(otherwise), call, endpoint, limit.saturating_sub(started.elapsed())).await
     }
 

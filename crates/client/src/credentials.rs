@@ -4,7 +4,7 @@
 //! cluster's secret. The secret goes with calls that manage the cluster, and never with those for
 //! keys. Where the cluster and its users are looked after it stands in for a missing user, and is
 //! sent only if the cluster asks who calls: it is an operator's way back in. It stands in for any user
-//! there if the node asks for the secret itself, as it does before authentication is enabled.
+//! in a change there if the node asks for the secret itself, as it does before authentication is enabled.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -53,9 +53,10 @@ impl Credentials {
         Ok(Self { user, secret: secret.map(|secret| bearer("cluster secret", secret)).transpose()? })
     }
 
-    /// The value to send when a node has refused the first one with `error`.
-    pub(crate) fn after(&self, field: Field, error: &Error) -> Option<&HeaderValue> {
-        if field == Field::Oversight && error.code() == UNAUTHORIZED {
+    /// The value to send when a node has refused the first one with `error`, for a call that `is_change`
+    /// or only looks.
+    pub(crate) fn after(&self, field: Field, is_change: bool, error: &Error) -> Option<&HeaderValue> {
+        if field == Field::Oversight && is_change && error.code() == UNAUTHORIZED {
             return self.secret.as_ref();
         }
         self.of(field).1.filter(|_| error.is_disbelief())
@@ -120,6 +121,15 @@ mod tests {
                 assert_eq!((text(shown.0), text(shown.1)), expected, "{user} {secret} {field:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_user_who_only_looks_never_shows_the_secret() {
+        let body = br#"{"code":7,"message":"this call needs the cluster secret"}"#;
+        let (status, parts) = crate::etcd_error::read(body, true).unwrap();
+        let asked = parts.refusal(status);
+        let shown = |is_change| credentials(true, true).after(Field::Oversight, is_change, &asked).is_some();
+        assert_eq!([shown(true), shown(false)], [true, false]);
     }
 
     #[test]
