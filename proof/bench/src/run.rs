@@ -226,7 +226,8 @@ pub(crate) async fn carry_out_until(
                 None => break,
             },
             _ = ticks.tick() => observer.tick(Instant::now()),
-            () = &mut enough, if !is_enough => {
+            // Not while connections are being made, or a busy machine would measure nothing.
+            () = &mut enough, if !is_enough && shared.since_start(Instant::now()) > Duration::ZERO => {
                 is_enough = true;
                 shared.stop.store(true, Relaxed);
             }

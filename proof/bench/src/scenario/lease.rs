@@ -292,7 +292,7 @@ impl Writers {
         servers: &Servers,
         event: impl Future<Output = Result<T, ScenarioError>>,
     ) -> Result<(Outcome, Outcome, T), ScenarioError> {
-        let alone = self.put_until(servers, sleep(self.alone)).await?;
+        let alone = self.put_until(servers, async { sleep(self.alone).await }).await?;
         let over = Notify::new();
         let event = async {
             sleep(LEAD).await;
