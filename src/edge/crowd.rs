@@ -2,7 +2,8 @@
 //!
 //! An honest caller proves who it is within moments and leaves. So a flood displaces its own entries first,
 //! and those of callers who share its address only after the whole pool has turned over. Where one address
-//! has calls on several connections, the connection with most of them gives first.
+//! has calls on several connections, the connection with most of them gives first. Addresses with a small
+//! part of the pool count as equal, or a flood from many addresses would make an honest host the fullest.
 //!
 //! Logins that are being checked take their time and make no room. That ends when they hold three quarters of
 //! the pool, or wrong passwords could keep everybody else out: the newest of them goes then, which has waited
@@ -16,6 +17,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::inflight::Holder;
+
+/// An address has a small part of the pool up to one in so many.
+const SMALL_PART: usize = 16;
 
 /// Entries that weigh no more than `most` together.
 pub(super) struct Crowd {
@@ -145,11 +149,12 @@ impl Group {
     /// The oldest or the `newest` entry of the fullest connection of the address that has most.
     fn choose(&self, newest: bool) -> Option<Key> {
         let most = self.by_address.values().map(|of| of.weight).max()?;
-        let heaviest = self.by_address.iter().filter(|(_, of)| of.weight == most);
+        let are_equal = most <= self.weight / SMALL_PART;
+        let heaviest = self.by_address.iter().filter(|(_, of)| are_equal || of.weight == most);
         let candidates = heaviest.flat_map(|(&address, of)| {
             of.by_connection.iter().filter_map(move |(&connection, entries)| {
                 let (&number, _) = if newest { entries.last_key_value() } else { entries.first_key_value() }?;
-                Some((entries.len(), Key { address, connection, number }))
+                Some((if are_equal { 0 } else { entries.len() }, Key { address, connection, number }))
             })
         });
         let order = |key: &Key| (newest.then_some(key.number), Reverse(key.number));
@@ -260,5 +265,14 @@ mod tests {
         let entries = crowd.enter(1, 0, "abcdefgh");
         entries[7].grow(usize::MAX);
         assert_eq!(crowd.gone(), "a");
+    }
+
+    #[test]
+    fn a_flood_from_many_addresses_does_not_make_a_host_with_a_few_the_fullest() {
+        let crowd = Watched::new(64);
+        let flood =
+            |hosts: std::ops::Range<u8>| hosts.map(|host| crowd.enter(host, 0, "x")).collect::<Vec<_>>();
+        let _all = (flood(10..74), crowd.enter(1, 0, "abc"), flood(80..90));
+        assert_eq!(crowd.gone(), "x".repeat(13));
     }
 }
