@@ -61,8 +61,7 @@ pub trait Doorkeeper: Send + Sync {
 pub struct Connections {
     shares: Shares,
     descriptors: Arc<Semaphore>,
-    /// The connections of proven clients, by their numbers.
-    clients: Mutex<HashMap<u64, Arc<Link>>>,
+    clients: Mutex<Clients>,
     newcomers: Arc<Crowd>,
     calls: Arc<Crowd>,
     /// Everybody may call until there is one.
@@ -71,6 +70,15 @@ pub struct Connections {
     next: AtomicU64,
     refused: AtomicU64,
     warned: Mutex<Option<Instant>>,
+}
+
+/// The connections of proven clients.
+#[derive(Debug, Default)]
+struct Clients {
+    by_number: HashMap<u64, Arc<Link>>,
+    /// Those that were idle at the last look, as the time of their last use and their number; the longest
+    /// idle is last. One look at all of them so serves many newcomers.
+    idle: Vec<(u64, u64)>,
 }
 
 impl Connections {
@@ -172,12 +180,19 @@ impl Connections {
     }
 
     /// Closes the one of `clients` that has been idle longest; false if none is.
-    fn close_an_idle_one(&self, clients: &mut HashMap<u64, Arc<Link>>) -> bool {
+    fn close_an_idle_one(&self, Clients { by_number, idle }: &mut Clients) -> bool {
         let now = self.now();
-        let idle = clients.values().filter(|link| link.requests.load(Relaxed) == 0 && !link.is_blocked());
-        let longest = idle.map(|link| (link.used.load(Relaxed), link.number)).min();
-        let rested = longest.filter(|(used, _)| used + REST.as_micros() as u64 <= now);
-        rested.and_then(|(_, number)| clients.remove(&number)).inspect(|link| link.cut()).is_some()
+        let idle_since = |link: &Arc<Link>| {
+            let used = link.used.load(Relaxed);
+            let is_at_work = link.requests.load(Relaxed) > 0 || link.is_blocked();
+            (!is_at_work && used + REST.as_micros() as u64 <= now).then_some((used, link.number))
+        };
+        while idle.pop_if(|seen| by_number.get(&seen.1).and_then(idle_since) != Some(*seen)).is_some() {}
+        if idle.is_empty() {
+            idle.extend(by_number.values().filter_map(idle_since));
+            idle.sort_unstable_by(|one, other| other.cmp(one));
+        }
+        idle.pop().and_then(|(_, number)| by_number.remove(&number)).inspect(|link| link.cut()).is_some()
     }
 
     /// Microseconds since the start.
@@ -205,7 +220,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.cut();
         self.ticket.leave();
-        self.of.clients.lock().remove(&self.number);
+        self.of.clients.lock().by_number.remove(&self.number);
     }
 }
 
@@ -273,7 +288,7 @@ impl Link {
             self.is_member.store(true, Relaxed);
             self.is_proven.store(true, Relaxed);
             self.ticket.leave();
-            self.of.clients.lock().remove(&self.number);
+            self.of.clients.lock().by_number.remove(&self.number);
         }
     }
 
@@ -287,14 +302,14 @@ impl Link {
             return true;
         }
         if self.cut.is_cancelled()
-            || (clients.len() >= self.of.shares.clients && !self.of.close_an_idle_one(&mut clients))
+            || (clients.by_number.len() >= self.of.shares.clients && !self.of.close_an_idle_one(&mut clients))
         {
             return false;
         }
         self.ticket.leave();
         self.used.store(self.of.now(), Relaxed);
         self.is_proven.store(true, Relaxed);
-        clients.insert(self.number, Arc::clone(self));
+        clients.by_number.insert(self.number, Arc::clone(self));
         true
     }
 
@@ -549,5 +564,19 @@ mod tests {
         let ended = passes[..4].iter().map(|pass| pass.displaced().now_or_never().is_some());
         assert_eq!(ended.collect::<Vec<_>>(), [true, false, true, false]);
         assert!(!is_cut(&single) && !is_cut(&shared));
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_was_idle_and_is_used_again_stays() {
+        let connections = places(3, 2);
+        let [first, used, third, new, newer] = [(); 5].map(|()| admit(&connections));
+        for link in [&first, &used, &third] {
+            drop(call(link, "", true));
+        }
+        tokio::time::sleep(REST).await;
+        assert!(new.settle(false, true).await);
+        drop(call(&used, "", true));
+        assert!(newer.settle(false, true).await);
+        assert_eq!([&first, &used, &third].map(|link| is_cut(link)), [true, false, true]);
     }
 }
