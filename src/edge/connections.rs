@@ -4,7 +4,7 @@
 //! where everybody may call by the end of its handshake. A call without valid credentials is a stranger's on
 //! any connection, for a proxy carries those of all its clients. Strangers' connections and calls come out of
 //! one pool, in which each kind makes room for its own (`crowd`), so that a flood of streams ends no
-//! handshake.
+//! handshake, and a flood at clients' ports none at the members' own.
 //!
 //! Proven clients have a bounded number of places, where the one that has been idle longest makes room. The
 //! other descriptors are for members, who never make room, and for newcomers, so that a member always finds a
@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use kvorum_tls::Acceptor;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,8 @@ use crate::metrics::Figures;
 
 /// The most connections of strangers. Three quarters of them are more than the logins that may wait.
 const STRANGERS_CONNECTIONS: usize = 1_500;
+/// The most at a port that is for members alone, besides.
+const MEMBERS_HANDSHAKES: usize = 256;
 /// The bytes of all calls of strangers, with their heads and bodies.
 const STRANGERS_BYTES: usize = 16 << 20;
 /// The memory that a call takes besides, and each field of its head.
@@ -62,14 +65,22 @@ pub struct Connections {
     shares: Shares,
     descriptors: Arc<Semaphore>,
     clients: Mutex<Clients>,
-    newcomers: Arc<Crowd>,
-    calls: Arc<Crowd>,
+    strangers: Strangers,
     /// Everybody may call until there is one.
     keeper: OnceLock<(Weak<dyn Doorkeeper>, Refusals)>,
     begun: Instant,
     next: AtomicU64,
     refused: AtomicU64,
     warned: Mutex<Option<Instant>>,
+}
+
+/// The pool, by its kinds.
+#[derive(Debug)]
+struct Strangers {
+    newcomers: Arc<Crowd>,
+    /// The newcomers at a port that is for members alone.
+    at_members_port: Arc<Crowd>,
+    calls: Arc<Crowd>,
 }
 
 /// The connections of proven clients.
@@ -88,8 +99,11 @@ impl Connections {
             shares,
             descriptors: Arc::new(Semaphore::new(shares.clients + shares.spare)),
             clients: Mutex::default(),
-            newcomers: Crowd::new(STRANGERS_CONNECTIONS),
-            calls: Crowd::new(STRANGERS_BYTES),
+            strangers: Strangers {
+                newcomers: Crowd::new(STRANGERS_CONNECTIONS),
+                at_members_port: Crowd::new(MEMBERS_HANDSHAKES),
+                calls: Crowd::new(STRANGERS_BYTES),
+            },
             keeper: OnceLock::new(),
             begun: Instant::now(),
             next: AtomicU64::new(0),
@@ -104,12 +118,13 @@ impl Connections {
         self.keeper.get_or_init(|| (keeper, refusals));
     }
 
-    /// A place for a connection that has just come from `address`; `None`, and counted, if nobody makes room.
-    pub async fn admit(self: &Arc<Self>, address: Holder) -> Option<ConnectionPermit> {
+    /// A place for a connection that has just come from `address` and will be met by `acceptor`; `None`, and
+    /// counted, if nobody makes room.
+    pub async fn admit(self: &Arc<Self>, address: Holder, acceptor: &Acceptor) -> Option<ConnectionPermit> {
         let descriptor = match Arc::clone(&self.descriptors).try_acquire_owned() {
             Ok(free) => free,
             // Until the other one is closed, or a flood could take the descriptors of the files.
-            Err(_) if self.newcomers.make_room() || self.close_an_idle_one(&mut self.clients.lock()) => {
+            Err(_) if self.fuller_crowd().make_room() || self.close_an_idle_one(&mut self.clients.lock()) => {
                 Arc::clone(&self.descriptors).acquire_owned().await.ok()?
             }
             Err(_) => {
@@ -118,19 +133,28 @@ impl Connections {
             }
         };
         let cut = CancellationToken::new();
-        let link = Link {
+        let Strangers { newcomers, at_members_port, .. } = &self.strangers;
+        let crowd = if acceptor.serves_clients() { newcomers } else { at_members_port };
+        let link = Arc::new(Link {
             of: Arc::clone(self),
             number: self.next.fetch_add(1, Relaxed),
             address,
-            ticket: self.newcomers.enter((address, 0), 1, self.ending(&cut)),
+            ticket: crowd.enter((address, 0), 1, self.ending(&cut)),
             cut,
             is_proven: AtomicBool::new(false),
             is_member: AtomicBool::new(false),
             requests: AtomicUsize::new(0),
             is_blocked: AtomicBool::new(false),
             used: AtomicU64::new(0),
-        };
-        Some(ConnectionPermit { link: Arc::new(link), _descriptor: descriptor })
+        });
+        Some(ConnectionPermit { link, _descriptor: descriptor })
+    }
+
+    /// The newcomers of whom one gives its descriptor. Those at the members' port keep half of the spare ones.
+    fn fuller_crowd(&self) -> &Crowd {
+        let Strangers { newcomers, at_members_port, .. } = &self.strangers;
+        let is_over = at_members_port.weight() > self.shares.spare / 2 || newcomers.weight() == 0;
+        if is_over { at_members_port } else { newcomers }
     }
 
     /// Counts a connection that was refused, and warns of it now and then.
@@ -349,7 +373,7 @@ impl Link {
         }
         let end = if is_alone { self.cut.clone() } else { CancellationToken::new() };
         let weight = CALL_BYTES + sizes.map(|bytes| bytes + FIELD_BYTES).sum::<usize>();
-        let ticket = self.of.calls.enter((self.address, self.number), weight, self.of.ending(&end));
+        let ticket = self.of.strangers.calls.enter((self.address, self.number), weight, self.of.ending(&end));
         Some(Standing::Stranger(Arc::new(Pass {
             link: Arc::clone(self),
             ticket,
@@ -499,7 +523,14 @@ mod tests {
     }
 
     fn admit(connections: &Arc<Connections>) -> ConnectionPermit {
-        connections.admit(Holder::default()).now_or_never().unwrap().unwrap()
+        connections.admit(Holder::default(), &Acceptor::default()).now_or_never().unwrap().unwrap()
+    }
+
+    /// Places at which callers are asked who they are, for as long as the keeper lives.
+    fn kept(clients: usize, spare: usize) -> (Arc<Connections>, Arc<Keeper>) {
+        let (connections, keeper) = (places(clients, spare), Arc::new(Keeper));
+        connections.keep_by(&keeper, Refusals::new(1));
+        (connections, keeper)
     }
 
     fn call(link: &Arc<Link>, shown: &str, is_alone: bool) -> Option<Standing> {
@@ -512,8 +543,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_strangers_make_room_and_their_descriptors_count_until_they_are_closed() {
-        let (connections, keeper) = (places(2, 4), Arc::new(Keeper));
-        connections.keep_by(&keeper, Refusals::new(1));
+        let (connections, _keeper) = kept(2, 4);
         let all @ [member, certified, user, logging_in, ..] = &[(); 4].map(|()| admit(&connections));
         let [oldest, other] = [(); 2].map(|()| admit(&connections));
         assert!(member.settle(true, false).await && certified.settle(true, true).await);
@@ -525,7 +555,8 @@ mod tests {
         let mut check = Box::pin(Pass::log_in(login.pass().map(Arc::as_ref), check));
         assert!((&mut check).now_or_never().is_none());
 
-        let mut next = Box::pin(connections.admit(Holder::default()));
+        let acceptor = Acceptor::default();
+        let mut next = Box::pin(connections.admit(Holder::default(), &acceptor));
         assert!((&mut next).now_or_never().is_none() && is_cut(&oldest));
         drop(oldest);
         assert!(next.await.is_some() && !is_cut(&other) && !all.iter().any(|link| is_cut(link)));
@@ -544,15 +575,14 @@ mod tests {
 
     #[test]
     fn strangers_connections_are_bounded_however_many_descriptors_there_are() {
-        let connections = places(2 * STRANGERS_CONNECTIONS, 0);
+        let (connections, _keeper) = kept(2 * STRANGERS_CONNECTIONS, 0);
         let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
         assert_eq!(all.iter().position(|link| !is_cut(link)), Some(2));
     }
 
     #[test]
     fn strangers_calls_are_bounded_on_proven_connections_too() {
-        let (connections, keeper) = (places(2, 0), Arc::new(Keeper));
-        connections.keep_by(&keeper, Refusals::new(1));
+        let (connections, _keeper) = kept(2, 0);
         let [single, shared] = [(); 2].map(|()| admit(&connections));
         let _known = [&single, &shared].map(|link| call(link, "right", false));
         let _alone = call(&single, "wrong", true);
@@ -578,5 +608,20 @@ mod tests {
         drop(call(&used, "", true));
         assert!(newer.settle(false, true).await);
         assert_eq!([&first, &used, &third].map(|link| is_cut(link)), [true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_flood_at_clients_ports_ends_no_handshake_at_the_members_own() {
+        let for_members =
+            Acceptor::new("peer", &[], None, Some(kvorum_tls::Policy::default()), Arc::default());
+        // Short of places in the pool, and short of descriptors.
+        for (clients, flood) in [(2 * STRANGERS_CONNECTIONS, STRANGERS_CONNECTIONS), (0, 3)] {
+            let (connections, _keeper) = kept(clients, 4);
+            let member = connections.admit(Holder::default(), &for_members).await.unwrap();
+            let flood: Vec<_> = (0..flood).map(|_| admit(&connections)).collect();
+            tokio::time::sleep(REST).await;
+            drop(connections.admit(Holder::default(), &Acceptor::default()).now_or_never());
+            assert!(is_cut(&flood[0]) && !is_cut(&member));
+        }
     }
 }

@@ -91,6 +91,12 @@ impl Crowd {
         Ticket { of: Arc::clone(self), key }
     }
 
+    /// The weight of all entries.
+    pub(super) fn weight(&self) -> usize {
+        let state = self.state.lock();
+        state.waiting.weight + state.checked.weight
+    }
+
     /// Has one entry make room for something that is scarcer than the pool's own; false if there is none.
     pub(super) fn make_room(&self) -> bool {
         self.displace_beyond(0)

@@ -200,7 +200,8 @@ async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: 
             Some(_) = connections.join_next() => {}
             accepted = door.accept() => match accepted {
                 Ok((arrival, address)) => {
-                    let Some(place) = options.connections.admit(address).await else { continue };
+                    let place = options.connections.admit(address, &options.acceptor).await;
+                    let Some(place) = place else { continue };
                     let (api, options, phase) = (api.clone(), Arc::clone(&options), phase.clone());
                     connections.spawn(async move {
                         let served = pin!(async {

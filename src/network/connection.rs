@@ -216,7 +216,7 @@ impl Worker {
 
     /// Takes a connection in, after its handshake if it has one; refuses it if there is no place for it.
     pub(super) async fn admit(self: Rc<Self>, stream: TcpStream) -> Option<(Socket, Option<SocketAddr>)> {
-        let place = self.places.admit(Holder::at(stream.peer_addr().ok()?.ip())).await?;
+        let place = self.places.admit(Holder::at(stream.peer_addr().ok()?.ip()), &self.acceptor).await?;
         let meeting = async {
             let (accepted, client) = sockets::meet(stream, &self.acceptor).await?;
             // Without a place it is told so, unless it turns out to be a member's.

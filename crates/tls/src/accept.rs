@@ -148,6 +148,11 @@ impl Acceptor {
         self.secret.is_none() && [&self.clients, &self.peers].into_iter().flatten().all(|it| it.tls.is_none())
     }
 
+    /// Whether clients are served.
+    pub fn serves_clients(&self) -> bool {
+        self.clients.is_some()
+    }
+
     /// Meets somebody who has connected; `None` if it was refused, which the log says then.
     ///
     /// # Cancel safety
