@@ -1,7 +1,7 @@
 //! The connections of all ports, and the share of strangers: callers who have proven nothing.
 //!
 //! A connection begins as a stranger's. It is proven by its first valid login, token or certificate, and
-//! where everybody may call by the end of its handshake. A call without valid credentials is a stranger's on
+//! where everybody may call from the start. A call without valid credentials is a stranger's on
 //! any connection, for a proxy carries those of all its clients. Strangers' connections and calls come out of
 //! one pool, in which each kind makes room for its own (`crowd`), so that a flood of streams ends no
 //! handshake, and a flood at clients' ports none at the members' own.
@@ -121,6 +121,7 @@ impl Connections {
     /// A place for a connection that has just come from `address` and will be met by `acceptor`; `None`, and
     /// counted, if nobody makes room.
     pub async fn admit(self: &Arc<Self>, address: Holder, acceptor: &Acceptor) -> Option<ConnectionPermit> {
+        let is_open = acceptor.serves_anybody() && self.asking().is_none();
         let descriptor = match Arc::clone(&self.descriptors).try_acquire_owned() {
             Ok(free) => free,
             // Until the other one is closed, or a flood could take the descriptors of the files.
@@ -147,6 +148,11 @@ impl Connections {
             is_blocked: AtomicBool::new(false),
             used: AtomicU64::new(0),
         });
+        // It may be silent for long before its first byte tells what it speaks. No client makes room for it
+        // until then, for it may be a member's.
+        if is_open && self.clients.lock().by_number.len() < self.shares.clients {
+            link.prove();
+        }
         Some(ConnectionPermit { link, _descriptor: descriptor })
     }
 
@@ -623,5 +629,12 @@ mod tests {
             drop(connections.admit(Holder::default(), &Acceptor::default()).now_or_never());
             assert!(is_cut(&flood[0]) && !is_cut(&member));
         }
+    }
+
+    #[test]
+    fn where_everybody_may_call_silent_connections_are_no_strangers() {
+        let connections = places(2 * STRANGERS_CONNECTIONS, 0);
+        let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
+        assert!(!all.iter().any(|link| is_cut(link)));
     }
 }

@@ -153,6 +153,11 @@ impl Acceptor {
         self.clients.is_some()
     }
 
+    /// Whether clients are served who show no certificate.
+    pub fn serves_anybody(&self) -> bool {
+        self.clients.as_ref().is_some_and(Policy::takes_anybody)
+    }
+
     /// Meets somebody who has connected; `None` if it was refused, which the log says then.
     ///
     /// # Cancel safety
