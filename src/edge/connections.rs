@@ -12,14 +12,17 @@
 
 use std::collections::HashMap;
 use std::ops::Deref;
+use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use kvorum_tls::Acceptor;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
 
 use super::bound::Bound;
@@ -43,6 +46,12 @@ const FIELD_BYTES: usize = 128;
 
 /// How long a connection must have been idle to make room. A client at work sends its next request sooner.
 const REST: Duration = Duration::from_millis(100);
+/// How long newcomers wait for others to be proven, once descriptors have become short.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The time without a shortage after which they do so again.
+const CALM: Duration = Duration::from_secs(10);
+/// The most that wait so, each with a descriptor beyond the places. The system holds those behind them.
+const MOST_WAITING: usize = 32;
 /// The time between two warnings of refused connections.
 const WARNING_PAUSE: Duration = Duration::from_secs(10);
 
@@ -66,6 +75,9 @@ pub struct Connections {
     descriptors: Arc<Semaphore>,
     clients: Mutex<Clients>,
     strangers: Strangers,
+    /// When descriptors became short, and when they last were.
+    shortage: Mutex<Option<(Instant, Instant)>>,
+    waiting: Semaphore,
     /// Everybody may call until there is one.
     keeper: OnceLock<(Weak<dyn Doorkeeper>, Refusals)>,
     begun: Instant,
@@ -104,6 +116,8 @@ impl Connections {
                 at_members_port: Crowd::new(MEMBERS_HANDSHAKES),
                 calls: Crowd::new(STRANGERS_BYTES),
             },
+            shortage: Mutex::new(None),
+            waiting: Semaphore::new(MOST_WAITING),
             keeper: OnceLock::new(),
             begun: Instant::now(),
             next: AtomicU64::new(0),
@@ -122,16 +136,9 @@ impl Connections {
     /// counted, if nobody makes room.
     pub async fn admit(self: &Arc<Self>, address: Holder, acceptor: &Acceptor) -> Option<ConnectionPermit> {
         let is_open = acceptor.serves_anybody() && self.asking().is_none();
-        let descriptor = match Arc::clone(&self.descriptors).try_acquire_owned() {
-            Ok(free) => free,
-            // Until the other one is closed, or a flood could take the descriptors of the files.
-            Err(_) if self.fuller_crowd().make_room() || self.close_an_idle_one(&mut self.clients.lock()) => {
-                Arc::clone(&self.descriptors).acquire_owned().await.ok()?
-            }
-            Err(_) => {
-                self.refuse();
-                return None;
-            }
+        let Some(descriptor) = self.descriptor(is_open, acceptor.serves_clients()).await else {
+            self.refuse();
+            return None;
         };
         let cut = CancellationToken::new();
         let Strangers { newcomers, at_members_port, .. } = &self.strangers;
@@ -154,6 +161,47 @@ impl Connections {
             link.prove();
         }
         Some(ConnectionPermit { link, _descriptor: descriptor })
+    }
+
+    /// A free descriptor, or that of a connection that is closed for it.
+    ///
+    /// Where the port `is_open`, newcomers are clients too, and an idle one goes first. A newcomer that has
+    /// only just come or whose login is being checked will soon be proven, and is waited for if this one
+    /// `may_wait`.
+    async fn descriptor(&self, is_open: bool, may_wait: bool) -> Option<OwnedSemaphorePermit> {
+        let mut waiting = None;
+        loop {
+            {
+                // In line before anybody is closed, or another listener could take what that frees.
+                let mut freed = pin!(unconstrained(Arc::clone(&self.descriptors).acquire_owned()));
+                if let Some(free) = freed.as_mut().now_or_never() {
+                    return free.ok();
+                }
+                waiting = waiting.or_else(|| self.waiting.try_acquire().ok());
+                let is_patient = may_wait && waiting.is_some() && self.is_shortage_new();
+                let (crowd, an_idle_one) =
+                    (self.fuller_crowd(), || self.close_an_idle_one(&mut self.clients.lock()));
+                if ((is_open || crowd.weight() == 0) && an_idle_one())
+                    || if is_patient { crowd.make_room_of_older(REST) } else { crowd.make_room() }
+                {
+                    // Until the other one is closed, or a flood could take the descriptors of the files.
+                    return freed.await.ok();
+                }
+                if !is_patient {
+                    return None;
+                }
+            }
+            tokio::time::sleep(REST / 10).await;
+        }
+    }
+
+    /// Notes that descriptors are short; true during the first [`PATIENCE`] of that. A flood so delays those
+    /// behind it once, however long it lasts.
+    fn is_shortage_new(&self) -> bool {
+        let (now, mut shortage) = (Instant::now(), self.shortage.lock());
+        let began = shortage.filter(|(_, last)| now - *last < CALM).map_or(now, |(began, _)| began);
+        *shortage = Some((began, now));
+        now - began < PATIENCE
     }
 
     /// The newcomers of whom one gives its descriptor. Those at the members' port keep half of the spare ones.
@@ -507,8 +555,6 @@ impl Drop for Checking<'_> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
-
     use super::*;
 
     /// Knows those who show the word "right".
@@ -561,6 +607,7 @@ mod tests {
         let mut check = Box::pin(Pass::log_in(login.pass().map(Arc::as_ref), check));
         assert!((&mut check).now_or_never().is_none());
 
+        tokio::time::sleep(REST).await;
         let acceptor = Acceptor::default();
         let mut next = Box::pin(connections.admit(Holder::default(), &acceptor));
         assert!((&mut next).now_or_never().is_none() && is_cut(&oldest));
@@ -636,5 +683,29 @@ mod tests {
         let connections = places(2 * STRANGERS_CONNECTIONS, 0);
         let all: Vec<_> = (0..STRANGERS_CONNECTIONS + 2).map(|_| admit(&connections)).collect();
         assert!(!all.iter().any(|link| is_cut(link)));
+    }
+
+    #[tokio::test]
+    async fn where_everybody_may_call_an_idle_client_gives_its_descriptor_before_a_newcomer() {
+        let connections = places(1, 1);
+        let [idle, newcomer] = [(); 2].map(|()| admit(&connections));
+        tokio::time::sleep(REST).await;
+        assert!(connections.admit(Holder::default(), &Acceptor::default()).now_or_never().is_none());
+        assert!(is_cut(&idle) && !is_cut(&newcomer));
+    }
+
+    #[tokio::test]
+    async fn a_login_that_is_being_checked_is_waited_for_while_the_shortage_is_new() {
+        let (connections, _keeper) = kept(0, 1);
+        let (logging_in, acceptor) = (admit(&connections), Acceptor::default());
+        let login = call(&logging_in, "", true).unwrap();
+        let _checking = Checking::begin(login.pass().unwrap());
+        let mut next = pin!(connections.admit(Holder::default(), &acceptor));
+        assert!(next.as_mut().now_or_never().is_none() && !is_cut(&logging_in));
+        connections.shortage.lock().as_mut().unwrap().0 -= PATIENCE;
+        tokio::select! {
+            _ = next => panic!("the login has its descriptor still"),
+            () = logging_in.cut.cancelled() => {}
+        }
     }
 }

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -50,6 +51,7 @@ struct Entry {
     weight: usize,
     /// Its logins that are being checked.
     checks: usize,
+    came: Instant,
     displace: Box<dyn FnOnce() + Send>,
 }
 
@@ -85,7 +87,7 @@ impl Crowd {
         let mut state = self.state.lock();
         let key = Key { address, connection, number: state.next };
         state.next += 1;
-        state.insert(key, Entry { weight, checks: 0, displace: Box::new(displace) });
+        state.insert(key, Entry { weight, checks: 0, came: Instant::now(), displace: Box::new(displace) });
         drop(state);
         while self.displace_beyond(self.most) {}
         Ticket { of: Arc::clone(self), key }
@@ -100,6 +102,16 @@ impl Crowd {
     /// Has one entry make room for something that is scarcer than the pool's own; false if there is none.
     pub(super) fn make_room(&self) -> bool {
         self.displace_beyond(0)
+    }
+
+    /// The same, but only if the entry whose turn it is came `age` ago and is not being checked.
+    pub(super) fn make_room_of_older(&self, age: Duration) -> bool {
+        let mut state = self.state.lock();
+        let group = &mut state.waiting;
+        let is_older = |key: &Key| group.get(*key).is_some_and(|entry| entry.came.elapsed() >= age);
+        let displaced = group.choose(false).filter(is_older).and_then(|key| group.remove(key));
+        drop(state);
+        displaced.map(|entry| (entry.displace)()).is_some()
     }
 
     fn displace_beyond(&self, most: usize) -> bool {
@@ -137,6 +149,10 @@ impl State {
 }
 
 impl Group {
+    fn get(&self, key: Key) -> Option<&Entry> {
+        self.by_address.get(&key.address)?.by_connection.get(&key.connection)?.get(&key.number)
+    }
+
     fn remove(&mut self, key: Key) -> Option<Entry> {
         let address = self.by_address.get_mut(&key.address)?;
         let entries = address.by_connection.get_mut(&key.connection)?;
@@ -235,6 +251,7 @@ mod tests {
         assert_eq!(crowd.gone(), "bc");
         let _others = [crowd.enter(3, 0, "g"), crowd.enter(4, 0, "h"), crowd.enter(5, 0, "i")];
         assert_eq!(crowd.gone(), "bcdea", "of addresses that have as many, the oldest goes");
+        assert!(!crowd.0.make_room_of_older(Duration::MAX) && crowd.0.make_room_of_older(Duration::ZERO));
         while crowd.0.make_room() {}
         assert_eq!(crowd.gone(), "bcdeafghi");
         assert!(crowd.0.state.lock().waiting.by_address.is_empty());
