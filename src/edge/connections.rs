@@ -6,6 +6,9 @@
 //! one pool, in which each kind makes room for its own (`crowd`), so that a flood of streams ends no
 //! handshake, and a flood at clients' ports none at the members' own.
 //!
+//! The libraries that speak HTTP hold bytes that no call has seen yet. So a stranger's connection is also
+//! charged at its socket, with the most that it has sent between two moments without an unread request.
+//!
 //! Proven clients have a bounded number of places, where the one that has been idle longest makes room. The
 //! other descriptors are for members, who never make room, and for newcomers, so that a member always finds a
 //! way in.
@@ -40,6 +43,11 @@ const STRANGERS_CONNECTIONS: usize = 1_500;
 const MEMBERS_HANDSHAKES: usize = 256;
 /// The bytes of all calls of strangers, with their heads and bodies.
 const STRANGERS_BYTES: usize = 16 << 20;
+/// The bytes that libraries may hold for all connections of strangers, and those of each that are not counted.
+const UNREAD_BYTES: usize = 32 << 20;
+const UNCOUNTED_BYTES: usize = 16 << 10;
+/// The most that they hold of a connection over HTTP/1.1, which they read no further then.
+const READ_AHEAD_BYTES: usize = 192 << 10;
 /// The memory that a call takes besides, and each field of its head.
 const CALL_BYTES: usize = 10 << 10;
 const FIELD_BYTES: usize = 128;
@@ -93,6 +101,7 @@ struct Strangers {
     /// The newcomers at a port that is for members alone.
     at_members_port: Arc<Crowd>,
     calls: Arc<Crowd>,
+    unread: Arc<Crowd>,
 }
 
 /// The connections of proven clients.
@@ -115,6 +124,7 @@ impl Connections {
                 newcomers: Crowd::new(STRANGERS_CONNECTIONS),
                 at_members_port: Crowd::new(MEMBERS_HANDSHAKES),
                 calls: Crowd::new(STRANGERS_BYTES),
+                unread: Crowd::new(UNREAD_BYTES),
             },
             shortage: Mutex::new(None),
             waiting: Semaphore::new(MOST_WAITING),
@@ -148,6 +158,7 @@ impl Connections {
             number: self.next.fetch_add(1, Relaxed),
             address,
             ticket: crowd.enter((address, 0), 1, self.ending(&cut)),
+            unread: Mutex::default(),
             cut,
             is_proven: AtomicBool::new(false),
             is_member: AtomicBool::new(false),
@@ -297,7 +308,7 @@ impl Deref for ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.cut();
-        self.ticket.leave();
+        self.leave_strangers();
         self.of.clients.lock().by_number.remove(&self.number);
     }
 }
@@ -309,6 +320,7 @@ pub struct Link {
     address: Holder,
     /// Its place among strangers.
     ticket: Ticket,
+    unread: Mutex<Unread>,
     cut: CancellationToken,
     is_proven: AtomicBool,
     is_member: AtomicBool,
@@ -317,6 +329,32 @@ pub struct Link {
     is_blocked: AtomicBool,
     /// When it was proven, or its last request ended.
     used: AtomicU64,
+}
+
+/// The bytes that a library may hold for a stranger's connection.
+#[derive(Default)]
+struct Unread {
+    /// Those that have come since no request was open.
+    bytes: usize,
+    /// The most that they have been, for buffers do not shrink.
+    counted: usize,
+    ticket: Option<Ticket>,
+    /// The requests that are [`Open`].
+    open: usize,
+}
+
+/// A request on a stranger's connection, of which a library may hold bytes until this is dropped.
+#[derive(Debug)]
+pub struct Open(Arc<Link>);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        let mut unread = self.0.unread.lock();
+        unread.open -= 1;
+        if unread.open == 0 {
+            unread.bytes = 0;
+        }
+    }
 }
 
 impl std::fmt::Debug for Link {
@@ -365,7 +403,7 @@ impl Link {
         if !self.is_member.load(Relaxed) {
             self.is_member.store(true, Relaxed);
             self.is_proven.store(true, Relaxed);
-            self.ticket.leave();
+            self.leave_strangers();
             self.of.clients.lock().by_number.remove(&self.number);
         }
     }
@@ -384,11 +422,43 @@ impl Link {
         {
             return false;
         }
-        self.ticket.leave();
         self.used.store(self.of.now(), Relaxed);
         self.is_proven.store(true, Relaxed);
+        self.leave_strangers();
         clients.by_number.insert(self.number, Arc::clone(self));
         true
+    }
+
+    fn leave_strangers(&self) {
+        self.ticket.leave();
+        self.unread.lock().ticket = None;
+    }
+
+    /// Counts `bytes` of memory for what its socket has read, while it is a stranger's. It is cut when it has
+    /// to make room for such bytes. Requests that come `one_by_one`, as over HTTP/1.1, are read only so far
+    /// ahead.
+    pub fn note_read(&self, bytes: usize, one_by_one: bool) {
+        if bytes == 0 || self.is_proven() {
+            return;
+        }
+        let mut unread = self.unread.lock();
+        let most = if one_by_one { READ_AHEAD_BYTES } else { usize::MAX };
+        unread.bytes = unread.bytes.saturating_add(bytes).min(most);
+        // Another thread may have proven it meanwhile.
+        if unread.bytes > unread.counted.max(UNCOUNTED_BYTES) && !self.is_proven() {
+            let more = unread.bytes - unread.counted;
+            unread.counted = unread.bytes;
+            let enter = || self.of.strangers.unread.enter((self.address, 0), 0, self.of.ending(&self.cut));
+            unread.ticket.get_or_insert_with(enter).grow(more, usize::MAX);
+        }
+    }
+
+    /// Notes a request whose head has come, if it is a stranger's connection.
+    pub fn open(self: &Arc<Self>) -> Option<Open> {
+        (!self.is_proven()).then(|| {
+            self.unread.lock().open += 1;
+            Open(Arc::clone(self))
+        })
     }
 
     /// Whether bytes wait for the other side to take them.
@@ -498,9 +568,12 @@ impl Pass {
         self.end.cancelled().await;
     }
 
-    /// Counts `bytes` more, of its request or its answer.
+    /// Counts `bytes` more, of its request or its answer, up to a quarter of the pool: one large call is no
+    /// flood.
     pub fn grow(&self, bytes: usize) {
-        self.ticket.grow(bytes);
+        if self.busy.get().is_none() {
+            self.ticket.grow(bytes, STRANGERS_BYTES / 4);
+        }
     }
 
     /// Keeps the call and its connection from making room while `check` looks at a login. Both are proven if
@@ -707,5 +780,28 @@ mod tests {
             _ = next => panic!("the login has its descriptor still"),
             () = logging_in.cut.cancelled() => {}
         }
+    }
+
+    #[test]
+    fn unread_bytes_of_strangers_are_bounded_and_those_of_ended_requests_do_not_add_up() {
+        let (connections, _keeper) = kept(5, 0);
+        let all @ [probe, user, upload, older, newer] = &[(); 5].map(|()| admit(&connections));
+        for _ in 0..=UNREAD_BYTES / UNCOUNTED_BYTES {
+            probe.note_read(UNCOUNTED_BYTES, false);
+            drop(probe.open());
+        }
+        user.note_read(UNREAD_BYTES, false);
+        drop(call(user, "right", false));
+        older.note_read(UNREAD_BYTES / 2, false);
+        upload.note_read(UNREAD_BYTES, true);
+        assert!(!all.iter().any(|link| is_cut(link)));
+        let _open = newer.open();
+        for _ in 0..2 {
+            newer.note_read(UNREAD_BYTES / 4, false);
+            drop(newer.open());
+        }
+        assert_eq!(all.each_ref().map(|link| is_cut(link)), [false, false, false, true, false]);
+        newer.note_read(UNREAD_BYTES, false);
+        assert!(is_cut(newer) && !is_cut(probe));
     }
 }

@@ -192,9 +192,9 @@ impl Ticket {
         drop(left);
     }
 
-    /// Weighs `more`, up to a quarter of the pool: one large entry is no flood.
-    pub(super) fn grow(&self, more: usize) {
-        self.change(|entry| entry.weight = entry.weight.saturating_add(more).min(self.of.most / 4));
+    /// Weighs `more`, up to `most` in all.
+    pub(super) fn grow(&self, more: usize, most: usize) {
+        self.change(|entry| entry.weight = entry.weight.saturating_add(more).min(most));
         while self.of.displace_beyond(self.of.most) {}
     }
 
@@ -286,7 +286,7 @@ mod tests {
     fn an_entry_that_grows_displaces_others_and_never_fills_the_pool_alone() {
         let crowd = Watched::new(8);
         let entries = crowd.enter(1, 0, "abcdefgh");
-        entries[7].grow(usize::MAX);
+        entries[7].grow(usize::MAX, 2);
         assert_eq!(crowd.gone(), "a");
     }
 

@@ -24,7 +24,7 @@ use super::envelope::Envelope;
 use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
-use crate::edge::connections::{Pass, Standing};
+use crate::edge::connections::{Open, Pass, Standing};
 use crate::edge::inflight::{Held, InflightBytes};
 use crate::edge::pool::Permit;
 use crate::edge::refusals::Refusals;
@@ -91,11 +91,14 @@ impl CallBytes {
 /// connection that were not read yet, for as long as that lasts, and end it when there are too many:
 /// after some calls that were refused, or streams that ended while their clients went on sending. A
 /// stranger's keeps its place meanwhile, and ends when it has to make room.
-pub(super) struct ReadOn<B: HttpBody<Data = Bytes> + Send + Unpin + 'static>(Option<B>, Option<Arc<Pass>>);
+pub(super) struct ReadOn<B: HttpBody<Data = Bytes> + Send + Unpin + 'static>(Option<B>, Option<Strangers>);
+
+/// The places of a stranger's request: as a call, and on its connection if that is a stranger's too.
+type Strangers = (Arc<Pass>, Option<Open>);
 
 impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> ReadOn<B> {
-    pub(super) fn new(body: B, pass: Option<Arc<Pass>>) -> Self {
-        Self(Some(body), pass)
+    pub(super) fn new(body: B, strangers: Option<Strangers>) -> Self {
+        Self(Some(body), strangers)
     }
 }
 
@@ -133,7 +136,8 @@ impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> Drop for ReadOn<B> {
             let rest = tokio::time::timeout(UNDER_WAY, rest);
             match self.1.take() {
                 None => drop(runtime.spawn(rest)),
-                Some(pass) => drop(runtime.spawn(async move {
+                Some((pass, open)) => drop(runtime.spawn(async move {
+                    let _open = open;
                     tokio::select! {
                         biased;
                         () = pass.displaced() => {}

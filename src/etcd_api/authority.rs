@@ -8,7 +8,8 @@
 //!
 //! Nothing else is changed. Strangers' bytes come here before anything else looks at them, so all is bounded:
 //! no more is held back than one frame and one read, few fields of a head are looked at, and no long name is
-//! decoded. The reader also says how many heads may pass before other tasks have their turn.
+//! decoded. The reader also says how many heads may pass before other tasks have their turn, and learns
+//! how much memory the frames may take in the library.
 
 use std::io;
 use std::pin::Pin;
@@ -32,6 +33,11 @@ const MAX_FIELDS: usize = 8;
 const MAX_AUTHORITY_BYTES: usize = 4 << 10;
 /// The type of the frames that begin a request.
 const HEADERS: u8 = 1;
+/// The types of those that carry the rest of its head, and its body.
+const CONTINUATION: u8 = 9;
+const DATA: u8 = 0;
+/// The memory that the library takes for a frame that waits, besides its bytes.
+const WAITING_BYTES: usize = 256;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
@@ -50,9 +56,38 @@ pub(super) struct Lenient {
     /// The bytes that wait for their frame's end or their turn, after `ready` bytes that may go on.
     held: BytesMut,
     ready: usize,
+    weight: Weight,
+}
+
+/// The memory that the frames of requests may take until they are read.
+#[derive(Debug, Default)]
+struct Weight {
+    bytes: usize,
+    /// The bytes of other frames since the last part of a body. They count only with the next part, which
+    /// may share a buffer with them: signs of life weigh nothing by themselves.
+    between: usize,
+}
+
+impl Weight {
+    fn add(&mut self, kind: u8, length: usize) {
+        let more = match kind {
+            DATA => length + std::mem::take(&mut self.between),
+            HEADERS | CONTINUATION => length,
+            _ => {
+                self.between = (self.between + HEAD_BYTES + length).min(MAX_FRAME_BYTES);
+                return;
+            }
+        };
+        self.bytes = self.bytes.saturating_add(WAITING_BYTES + more);
+    }
 }
 
 impl Lenient {
+    /// The memory that the frames since the last call may take; `None` if this is no HTTP/2.
+    pub(super) fn take_weight(&mut self) -> Option<usize> {
+        (!matches!(self.frames, Frames::None)).then(|| std::mem::take(&mut self.weight.bytes))
+    }
+
     /// Reads from `stream` as that would by itself, but no more than `heads` of requests, which are counted
     /// down. At zero the task is woken to try again.
     pub(super) fn poll_read<S: AsyncRead + Unpin>(
@@ -64,7 +99,7 @@ impl Lenient {
     ) -> Poll<io::Result<()>> {
         loop {
             if self.ready == 0 {
-                self.ready = self.frames.pass(&mut self.held, heads);
+                self.ready = self.frames.pass(&mut self.held, heads, &mut self.weight);
             }
             if self.ready > 0 {
                 let now = self.held.split_to(self.ready.min(buffer.remaining()));
@@ -86,7 +121,7 @@ impl Lenient {
                 let Some(new) = buffer.filled_mut().get_mut(before..).filter(|new| !new.is_empty()) else {
                     return Poll::Ready(Ok(()));
                 };
-                let passed = self.frames.pass(new, heads);
+                let passed = self.frames.pass(new, heads, &mut self.weight);
                 self.held.extend_from_slice(new.get(passed..).unwrap_or_default());
                 buffer.set_filled(before + passed);
                 if passed > 0 {
@@ -126,7 +161,7 @@ impl Default for Frames {
 impl Frames {
     /// Looks at what has arrived, and says how much of it may go on; the rest is to be shown again
     /// when there is more of it, or `heads` is above zero.
-    fn pass(&mut self, arrived: &mut [u8], heads: &mut usize) -> usize {
+    fn pass(&mut self, arrived: &mut [u8], heads: &mut usize, weight: &mut Weight) -> usize {
         let all = arrived.len();
         let mut rest = arrived;
         while !rest.is_empty() {
@@ -156,6 +191,7 @@ impl Frames {
                         *heads = left;
                         mend(flags, payload);
                     }
+                    weight.add(kind, length);
                     *self = Self::Frame(HEAD_BYTES + length);
                 }
                 Self::Frame(left) => {
@@ -439,6 +475,26 @@ mod tests {
             let mut heads = 2;
             while lenient.poll_read(&mut stream, context, &mut buffer, &mut heads).is_ready() {}
             assert_eq!(buffer.filled().len(), PREFACE.len() + passed * head.len());
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_weigh_by_their_frames_and_other_frames_only_before_a_body() {
+        let (head, ping, data) = (frame(HEADERS, 0, &[0x82]), frame(6, 0, &[0; 8]), frame(DATA, 0, b"ab"));
+        let mut lenient = Lenient::default();
+        for (sent, weight) in [
+            (PREFACE, 0),
+            (&head, WAITING_BYTES + 1),
+            (&data, WAITING_BYTES + 2),
+            (&ping, 0),
+            (&data, WAITING_BYTES + 2 + ping.len()),
+        ] {
+            let (mut sent, mut room): (&[u8], _) = (sent, [0; 64]);
+            let mut room = ReadBuf::new(&mut room);
+            std::future::poll_fn(|context| lenient.poll_read(&mut sent, context, &mut room, &mut 1))
+                .await
+                .unwrap();
+            assert_eq!(lenient.take_weight(), Some(weight));
         }
     }
 

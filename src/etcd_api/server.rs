@@ -312,7 +312,7 @@ async fn connection(
         let standing =
             link.receive(&client, |name| headers.get(name).map(HeaderValue::as_bytes), sizes, is_alone);
         let envelope = Envelope::new(client.clone(), Some(shared.clone()), standing.clone());
-        let pass = envelope.pass().cloned();
+        let (pass, mut open) = (envelope.pass().cloned(), link.open());
         request.extensions_mut().insert(envelope);
         let mut answer = if standing.is_none() {
             link.refuse();
@@ -325,14 +325,14 @@ async fn connection(
         } else if is_alone {
             api.answer(request)
         } else {
-            api.answer(request.map(|body| ReadOn::new(body, pass.clone())))
+            api.answer(request.map(|body| ReadOn::new(body, pass.clone().map(|pass| (pass, open.take())))))
         };
         if let Some(pass) = pass.filter(|_| !is_alone) {
             answer = streams.watch(&pass, answer);
         }
         // The call lasts until its answer has left.
         let keeping = move |status| {
-            let _kept = &standing;
+            let _kept = (&standing, &open);
             status
         };
         answer.map_ok(|response| response.map(|body| body.map_err(keeping)))
@@ -438,6 +438,10 @@ impl AsyncRead for Counted {
         counts.heads.store(heads, Ordering::Relaxed);
         let bytes = buffer.filled().len() - before;
         traffic.received.add(bytes);
+        if !link.is_proven() {
+            let weight = lenient.take_weight();
+            link.note_read(weight.unwrap_or(bytes), weight.is_none());
+        }
         // Once the preface is there, nobody asks any more.
         if counts.received.load(Ordering::Relaxed) < PREFACE_BYTES {
             counts.received.fetch_add(bytes, Ordering::Relaxed);

@@ -27,6 +27,7 @@ use tungstenite::{Error, Message, Utf8Bytes, WebSocket};
 
 use super::envelope::Envelope;
 use super::{EtcdApi, MAX_STREAMED_BYTES};
+use crate::edge::connections::Standing;
 use crate::edge::origins::Origins;
 
 /// Requests that may wait to be taken.
@@ -110,7 +111,7 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
 
     let (taken, body) = mpsc::channel(REQUESTS_AHEAD);
     let call = call.map(|()| StreamBody::new(ReceiverStream::new(body)));
-    let _standing = Envelope::of(call.extensions()).standing.clone();
+    let standing = Envelope::of(call.extensions()).standing.clone();
     let answer = stream::once(api.json(call));
     let mut lines = pin!(answer.flat_map(|Ok(answer)| BodyDataStream::new(answer.into_body())));
 
@@ -133,7 +134,13 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
             // Only once all is sent: each sign of life that the client asks for is an answer too.
             read = reading.read_buf(&mut arrived), if request.is_none() && is_sent => match read {
                 Ok(0) | Err(_) => return,
-                Ok(_) => socket.get_mut().arrived.unsplit(arrived.split()),
+                Ok(bytes) => {
+                    // The call sees a message only once it is whole.
+                    if let Some(pass) = standing.as_ref().and_then(Standing::pass) {
+                        pass.grow(bytes);
+                    }
+                    socket.get_mut().arrived.unsplit(arrived.split());
+                }
             },
             sent = send(&mut writing, &mut socket), if !is_sent => match sent {
                 Ok(()) => is_sent = true,

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::edge::client::Client;
-use crate::edge::connections::{ConnectionPermit, Connections, Link, Standing};
+use crate::edge::connections::{ConnectionPermit, Connections, Link, Open, Standing};
 use crate::edge::inflight::Holder;
 use crate::edge::sockets;
 
@@ -119,6 +119,7 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.connection.link.note_read(buffer.filled().len() - before, true);
         if buffer.filled().len() > before && self.connection.phase.get() == Phase::Idle {
             self.connection.enter(Phase::Head);
         }
@@ -153,12 +154,13 @@ impl AsyncWrite for Socket {
 pub(super) struct ResponseBody {
     body: BoxBody,
     connection: Rc<Connection>,
+    _request: Option<Open>,
 }
 
 impl ResponseBody {
     /// An answer on `connection`.
     pub(super) fn new(body: BoxBody, connection: Rc<Connection>) -> Self {
-        Self { body, connection }
+        Self { body, _request: connection.link.open(), connection }
     }
 }
 

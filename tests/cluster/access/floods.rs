@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::select_all;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -252,4 +253,35 @@ async fn an_upload_that_stalls_counts_against_its_users_limit() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_whose_bytes_no_call_has_seen_make_room_and_a_probe_stays() {
+    let cluster = fast().form(1).await;
+    let (_, [http, etcd]) = (guard(&cluster).await, ports(&cluster).await);
+    let version = request("GET /version", "", "");
+    let mut probe = sent(&etcd, &version).await;
+    assert!(succeeds(&mut probe).await);
+    let half_a_head = format!("GET /version HTTP/1.1\r\nHost: localhost\r\nX-Long: {}", "x".repeat(60_000));
+    let upgrade = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+        Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    // A message of 256 KiB, masked with zeros.
+    let half_a_message =
+        [&[0x82, 0xff, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0][..], &vec![b' '; 200_000]].concat();
+    for (port, is_websocket) in [(&http, false), (&etcd, false), (&etcd, true)] {
+        let mut flood = Vec::new();
+        for _ in 0..if is_websocket { 100 } else { 650 } {
+            let mut stream = sent(port, if is_websocket { upgrade } else { &half_a_head }).await;
+            if is_websocket {
+                assert!(stream.read(&mut [0; 512]).await.unwrap() > 0);
+                let _ = stream.write_all(&half_a_message).await;
+            }
+            flood.push(stream);
+        }
+        let ends = flood.iter_mut().map(|stream| Box::pin(stream.read_u8()));
+        let (told, ..) = timeout(PATIENCE, select_all(ends)).await.expect("one of them makes room");
+        assert!(told.is_err(), "it was not told that its time is up");
+    }
+    probe.write_all(version.as_bytes()).await.unwrap();
+    assert!(succeeds(&mut probe).await);
 }
