@@ -171,6 +171,11 @@ impl Upload {
         upload.note(0).map(|()| Some(upload))
     }
 
+    /// The place of the call among those of strangers, if it is one.
+    pub(super) fn pass(&self) -> Option<&Arc<Pass>> {
+        self.standing.as_ref()?.pass()
+    }
+
     fn note(&self, bytes: usize) -> Result<(), Status> {
         match (&self.standing, &self.visit) {
             (Some(Standing::Stranger(pass)), _) if bytes > 0 => pass.grow(bytes),

@@ -144,12 +144,13 @@ impl Interceptor {
 
     /// The body of a call's only request, counted.
     fn arriving(&self, name: &str, body: Metered<Body, Upload>, is_gzip: bool, bytes: &CallBytes) -> Body {
+        let pass = body.meter.pass().filter(|_| is_gzip).cloned();
         let body = self.prompt(body, bytes);
         if !is_gzip {
             return self.weighed(name, body, bytes);
         }
         // The message counts besides as it was before it was compressed. A refusal stays what it is.
-        let body = inflated(body, self.shared.max_message_bytes).map_err(Refusal);
+        let body = among_strangers(inflated(body, self.shared.max_message_bytes), pass).map_err(Refusal);
         self.weighed(name, self.prompt(body, bytes), bytes)
     }
 
@@ -298,7 +299,10 @@ impl Service<Request<Body>> for Interceptor {
             let Some(bytes) = &bytes else {
                 let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
                 let body = self.streamed(body);
-                return if is_gzip { self.streamed(inflated(body, MAX_STREAMED_BYTES)) } else { body };
+                if !is_gzip {
+                    return body;
+                }
+                return self.streamed(among_strangers(inflated(body, MAX_STREAMED_BYTES), pass.clone()));
             };
             self.arriving(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
         }));
@@ -339,6 +343,15 @@ impl Service<Request<Body>> for Interceptor {
             }))
         })
     }
+}
+
+/// Counts `body` with the call of `pass`, if that is a stranger's.
+fn among_strangers(body: Body, pass: Option<Arc<Pass>>) -> Body {
+    let Some(pass) = pass else { return body };
+    Body::new(body.map_frame(move |frame| {
+        pass.grow(frame.data_ref().map_or(0, Bytes::len));
+        frame
+    }))
 }
 
 /// Ends a stream before its time, with the reason, as soon as it has to.

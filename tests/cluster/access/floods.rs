@@ -2,11 +2,15 @@
 //! proxy.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use futures_util::future::select_all;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::timeout;
 
 use super::{base64, fast, guard};
@@ -14,9 +18,11 @@ use crate::support::cluster::TestCluster;
 use crate::support::http::Http;
 use crate::support::{PATIENCE, eventually};
 
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = r#"{"key":"Yi8x"}"#;
 
 /// The types of HTTP/2's frames, and their flags.
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
@@ -30,10 +36,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// The head of a call over gRPC, after which nothing comes.
-fn head(stream: u32, path: &str, token: Option<&str>) -> Vec<u8> {
+fn head(stream: u32, path: &str, more: Option<(&str, &str)>) -> Vec<u8> {
     let fields =
         [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", "application/grpc")];
-    let fields = fields.into_iter().chain(token.map(|token| ("token", token))).flat_map(|(name, value)| {
+    let fields = fields.into_iter().chain(more).flat_map(|(name, value)| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     });
     frame(HEADERS, END_HEADERS, stream, &fields.collect::<Vec<_>>())
@@ -46,6 +52,20 @@ async fn http_2(addr: &str) -> TcpStream {
     let _ = stream.write_all(&preface).await;
     let _ = timeout(PATIENCE, stream.peek(&mut [0])).await.unwrap();
     stream
+}
+
+/// The first `count` streams that the node ends.
+async fn ended(reading: OwnedReadHalf, count: usize) -> BTreeSet<u32> {
+    let (mut reading, mut ended) = (BufReader::new(reading), BTreeSet::new());
+    while ended.len() < count {
+        let (length_and_kind, flags) = (reading.read_u32().await.unwrap(), reading.read_u8().await.unwrap());
+        let (kind, stream) = (length_and_kind as u8, reading.read_u32().await.unwrap());
+        reading.read_exact(&mut vec![0; length_and_kind as usize >> 8]).await.unwrap();
+        if kind == RESET || (kind == HEADERS && flags & END_STREAM != 0) {
+            ended.insert(stream);
+        }
+    }
+    ended
 }
 
 fn request(method_and_path: &str, token: &str, body: &str) -> String {
@@ -91,26 +111,15 @@ async fn put(addr: &str, token: &str) -> TcpStream {
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_streams_make_room_and_a_users_stream_on_their_connection_stays() {
     const STREAMS: u32 = 4_000;
-    const WATCH: &str = "/etcdserverpb.Watch/Watch";
     let cluster = fast().form(1).await;
     let (callers, [_, etcd]) = (guard(&cluster).await, ports(&cluster).await);
     for token in [None, Some(callers.bob.as_str())] {
         let (reading, mut writing) = http_2(&etcd).await.into_split();
-        let flood = (1..=STREAMS).flat_map(|nth| head(2 * nth + 1, WATCH, (nth % 2 == 0).then_some("wrong")));
-        let flood: Vec<_> = head(1, WATCH, token).into_iter().chain(flood).collect();
-        let ending = async {
-            let (mut reading, mut ended) = (BufReader::new(reading), BTreeSet::new());
-            while ended.len() < STREAMS as usize / 2 {
-                let (length_and_kind, flags) =
-                    (reading.read_u32().await.unwrap(), reading.read_u8().await.unwrap());
-                let (kind, stream) = (length_and_kind as u8, reading.read_u32().await.unwrap());
-                reading.read_exact(&mut vec![0; length_and_kind as usize >> 8]).await.unwrap();
-                if kind == RESET || (kind == HEADERS && flags & END_STREAM != 0) {
-                    ended.insert(stream);
-                }
-            }
-            ended
-        };
+        let flood = (1..=STREAMS)
+            .flat_map(|nth| head(2 * nth + 1, WATCH, (nth % 2 == 0).then_some(("token", "wrong"))));
+        let flood: Vec<_> =
+            head(1, WATCH, token.map(|token| ("token", token))).into_iter().chain(flood).collect();
+        let ending = ended(reading, STREAMS as usize / 2);
         let (written, ended) = tokio::join!(writing.write_all(&flood), timeout(PATIENCE, ending));
         written.unwrap();
         assert_eq!(ended.expect("most of the streams are ended").contains(&1), token.is_none());
@@ -241,7 +250,10 @@ async fn an_upload_that_stalls_counts_against_its_users_limit() {
                 sent(port, request(call, &callers.bob, PUT).trim_end_matches('}')).await
             } else {
                 let mut stream = http_2(port).await;
-                stream.write_all(&head(1, "/etcdserverpb.KV/Put", Some(&callers.bob))).await.unwrap();
+                stream
+                    .write_all(&head(1, "/etcdserverpb.KV/Put", Some(("token", &callers.bob))))
+                    .await
+                    .unwrap();
                 stream
             });
             (read().await == 429).then_some(()).ok_or_else(|| format!("{call:?} at {port}"))
@@ -284,4 +296,21 @@ async fn strangers_whose_bytes_no_call_has_seen_make_room_and_a_probe_stays() {
     }
     probe.write_all(version.as_bytes()).await.unwrap();
     assert!(succeeds(&mut probe).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strangers_compressed_messages_count_as_they_are_inflated() {
+    let cluster = fast().form(1).await;
+    let (_, [_, etcd]) = (guard(&cluster).await, ports(&cluster).await);
+    // A field of 128 KiB that the request does not have.
+    let mut message = GzEncoder::new(Vec::new(), Compression::default());
+    message.write_all(&[&[0x7a, 0x80, 0x80, 0x08][..], &vec![0; 128 << 10]].concat()).unwrap();
+    let message = message.finish().unwrap();
+    let message = [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let (reading, mut writing) = http_2(&etcd).await.into_split();
+    for stream in (1..300).step_by(2) {
+        let call = [head(stream, WATCH, Some(("grpc-encoding", "gzip"))), frame(DATA, 0, stream, &message)];
+        writing.write_all(&call.concat()).await.unwrap();
+    }
+    assert!(timeout(PATIENCE, ended(reading, 1)).await.unwrap().contains(&1), "the oldest makes room");
 }
