@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use kvorum_tls::Acceptor;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -34,7 +35,9 @@ use super::crowd::{Crowd, Ticket};
 use super::descriptors::{self, Shares};
 use super::inflight::Holder;
 use super::refusals::Refusals;
+use super::visits::Visit;
 use crate::access::Author;
+use crate::error::Error;
 use crate::metrics::Figures;
 
 /// The most connections of strangers. Three quarters of them are more than the logins that may wait.
@@ -43,7 +46,7 @@ const STRANGERS_CONNECTIONS: usize = 1_500;
 const MEMBERS_HANDSHAKES: usize = 256;
 /// The bytes of all calls of strangers, with their heads and bodies.
 const STRANGERS_BYTES: usize = 16 << 20;
-/// The bytes that libraries may hold for all connections of strangers, and those of each that are not counted.
+/// The bytes that libraries may hold for all connections of strangers, and those of each that are free.
 const UNREAD_BYTES: usize = 32 << 20;
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// The most that they hold of a connection over HTTP/1.1, which they read no further then.
@@ -67,13 +70,31 @@ const WARNING_PAUSE: Duration = Duration::from_secs(10);
 const CREDENTIALS: [&str; 4] =
     ["authorization", "token", "grpc-metadata-authorization", "grpc-metadata-token"];
 
-/// Tells strangers from known callers, without waiting for anything.
+/// The credentials in a head whose fields `header` finds. Those that can't be read are wrong ones.
+fn shown<'a>(header: impl Fn(&'static str) -> Option<&'a [u8]>) -> Option<&'a str> {
+    CREDENTIALS.into_iter().find_map(header).map(|value| str::from_utf8(value).unwrap_or_default())
+}
+
+/// The check of a stranger's credentials, which begins when it is awaited and fails with their refusal.
+pub type Examination = BoxFuture<'static, Result<(), Error>>;
+
+/// Tells strangers from known callers.
 pub trait Doorkeeper: Send + Sync {
     /// Whether callers are asked who they are.
     fn asks(&self) -> bool;
 
-    /// The caller who shows `authorization` or its certificate; `None` if that is nobody, or not known yet.
+    /// The caller who shows `authorization` or its certificate; `None` unless that is known at once.
     fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author>;
+
+    /// Finds out whether `authorization` is valid, which may take a password's check or a word from the
+    /// leader. The call of `pass` is proven if it is, and `visit` takes note of a login that fails.
+    fn examine(
+        self: Arc<Self>,
+        authorization: &str,
+        client: Client,
+        pass: Arc<Pass>,
+        visit: Option<Arc<Visit>>,
+    ) -> Examination;
 }
 
 /// The places for connections, of all listeners together.
@@ -215,7 +236,7 @@ impl Connections {
         now - began < PATIENCE
     }
 
-    /// The newcomers of whom one gives its descriptor. Those at the members' port keep half of the spare ones.
+    /// The newcomers of whom one gives its descriptor. Those at the members' port may keep half the spare.
     fn fuller_crowd(&self) -> &Crowd {
         let Strangers { newcomers, at_members_port, .. } = &self.strangers;
         let is_over = at_members_port.weight() > self.shares.spare / 2 || newcomers.weight() == 0;
@@ -488,10 +509,8 @@ impl Link {
         sizes: impl Iterator<Item = usize>,
         is_alone: bool,
     ) -> Option<Standing> {
-        let author = self.of.asking().map_or(Some(Author::Anyone), |keeper| {
-            let shown = CREDENTIALS.into_iter().find_map(header);
-            keeper.knows(shown.map(|value| str::from_utf8(value).unwrap_or_default()), client)
-        });
+        let author =
+            self.of.asking().map_or(Some(Author::Anyone), |keeper| keeper.knows(shown(header), client));
         if let Some(author) = author {
             return self.prove().then(|| Standing::Known { author, _busy: self.busy() });
         }
@@ -576,6 +595,16 @@ impl Pass {
         }
     }
 
+    /// The check of the credentials in the head of the call, whose fields `header` finds; `None` without any.
+    pub fn examination<'a>(
+        self: &Arc<Self>,
+        client: &Client,
+        header: impl Fn(&'static str) -> Option<&'a [u8]>,
+        visit: Option<Arc<Visit>>,
+    ) -> Option<Examination> {
+        Some(self.link.of.asking()?.examine(shown(header)?, client.clone(), Arc::clone(self), visit))
+    }
+
     /// Keeps the call and its connection from making room while `check` looks at a login. Both are proven if
     /// that ends well.
     ///
@@ -640,6 +669,10 @@ mod tests {
 
         fn knows(self: Arc<Self>, authorization: Option<&str>, _: &Client) -> Option<Author> {
             (authorization == Some("right")).then_some(Author::Operator)
+        }
+
+        fn examine(self: Arc<Self>, _: &str, _: Client, _: Arc<Pass>, _: Option<Arc<Visit>>) -> Examination {
+            Box::pin(std::future::pending())
         }
     }
 

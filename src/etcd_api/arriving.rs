@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt as _;
+use futures_util::stream;
+use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use kvorum_etcd_proto::framing::{PREFIX_BYTES, Prefix, is_whole};
 use kvorum_etcd_proto::gateway::Refusal;
@@ -24,7 +25,7 @@ use super::envelope::Envelope;
 use super::metered::{Meter, Metered};
 use super::refusals::too_many;
 use crate::edge::bound::Bound;
-use crate::edge::connections::{Open, Pass, Standing};
+use crate::edge::connections::{Examination, Open, Pass, Standing};
 use crate::edge::inflight::{Held, InflightBytes};
 use crate::edge::pool::Permit;
 use crate::edge::refusals::Refusals;
@@ -32,6 +33,8 @@ use crate::edge::visits::Visit;
 
 /// Of the bytes of a call, so many are not counted.
 const UNCOUNTED_BYTES: usize = 4 << 10;
+/// Of a stranger's call, so many are read before its credentials are looked at.
+const UNEXAMINED_BYTES: usize = 16 << 10;
 /// The memory that an operation of a transaction takes once it is read, roughly, besides its bytes.
 const OPERATION_BYTES: usize = 256;
 /// From so many on, it is their number that is too large, and not what else is in flight.
@@ -147,6 +150,37 @@ impl<B: HttpBody<Data = Bytes> + Send + Unpin + 'static> Drop for ReadOn<B> {
             }
         }
     }
+}
+
+/// The body of a simple call, which is read beyond its first bytes only once the credentials of a stranger's
+/// head have passed their `examination`.
+///
+/// So the large requests of users who are not known yet don't crowd each other out of the strangers' pool.
+/// With wrong credentials the rest is thrown away before the refusal, or clients that are still sending would
+/// not hear it. A short request goes on unasked, for etcd tells of some mistakes in it first.
+pub(super) fn examined<B>(
+    body: B,
+    examination: Option<Examination>,
+) -> Either<B, impl HttpBody<Data = Bytes, Error = StdError> + Send + Unpin>
+where
+    B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    if examination.is_none() {
+        return Either::Left(body);
+    }
+    let begun = (Box::pin(body.map_err(Into::into)), examination, 0);
+    let frames = stream::try_unfold(begun, |(mut body, mut examination, before)| async move {
+        let Some(frame): Option<Frame<Bytes>> = body.frame().await.transpose()? else { return Ok(None) };
+        let arrived = before + frame.data_ref().map_or(0, Bytes::len);
+        if let Some(examination) = examination.take_if(|_| arrived > UNEXAMINED_BYTES)
+            && let Err(refusal) = examination.await
+        {
+            while let Some(Ok(_)) = body.frame().await {}
+            return Err(StdError::from(Refusal(refusal.into())));
+        }
+        Ok(Some((frame, (body, examination, arrived))))
+    });
+    Either::Right(Box::pin(StreamBody::new(frames)))
 }
 
 /// The count of a body for its caller: among strangers, or against the limits of its user.

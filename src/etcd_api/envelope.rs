@@ -5,12 +5,14 @@
 
 use std::sync::Arc;
 
+use hyper::Request;
+use hyper::header::HeaderValue;
 use hyper::http::Extensions;
 
 use super::connection::Connection;
 use super::waiting::Waiting;
 use crate::edge::client::Client;
-use crate::edge::connections::{Pass, Standing};
+use crate::edge::connections::{Examination, Pass, Standing};
 use crate::edge::inflight::AnswerBytes;
 use crate::edge::visits::Visit;
 
@@ -39,6 +41,13 @@ impl Envelope {
     /// The place of the call among those of strangers, if it is one.
     pub(super) fn pass(&self) -> Option<&Arc<Pass>> {
         self.standing.as_ref()?.pass()
+    }
+
+    /// The check of the credentials of `request`, if it is a stranger's so far and shows some.
+    pub(super) fn examination<B>(request: &Request<B>) -> Option<Examination> {
+        let envelope = Self::of(request.extensions());
+        let header = |name| request.headers().get(name).map(HeaderValue::as_bytes);
+        envelope.pass()?.examination(&envelope.client, header, envelope.visit.clone())
     }
 
     /// The envelope among the `extensions` of a call.

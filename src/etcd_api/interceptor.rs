@@ -22,10 +22,10 @@ use kvorum_etcd_proto::{Method, inflated, method, take_gzip};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::codegen::Service;
+use tonic::codegen::{Service, StdError};
 use tonic::{Code, Status};
 
-use super::arriving::{Arriving, CallBytes, Streamed, Upload, Weighed};
+use super::arriving::{Arriving, CallBytes, Streamed, Upload, Weighed, examined};
 use super::connection::{Answering, Connection};
 use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
@@ -143,7 +143,10 @@ impl Interceptor {
     }
 
     /// The body of a call's only request, counted.
-    fn arriving(&self, name: &str, body: Metered<Body, Upload>, is_gzip: bool, bytes: &CallBytes) -> Body {
+    fn arriving<B>(&self, name: &str, body: Metered<B, Upload>, is_gzip: bool, bytes: &CallBytes) -> Body
+    where
+        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
+    {
         let pass = body.meter.pass().filter(|_| is_gzip).cloned();
         let body = self.prompt(body, bytes);
         if !is_gzip {
@@ -295,6 +298,8 @@ impl Service<Request<Body>> for Interceptor {
         let remade = (self.is_inner && streams).then(|| (inflight.hold(), refusals.clone()));
         let (name, is_inner) = (call.name, self.is_inner);
         let is_gzip = take_gzip(request.headers_mut());
+        let is_examined = pass.is_some() && has_one_request && !is_inner;
+        let examination = is_examined.then(|| Envelope::examination(&request)).flatten();
         let mut answer = self.shared.services.call(request.map(|body| {
             let Some(bytes) = &bytes else {
                 let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
@@ -304,6 +309,7 @@ impl Service<Request<Body>> for Interceptor {
                 }
                 return self.streamed(among_strangers(inflated(body, MAX_STREAMED_BYTES), pass.clone()));
             };
+            let body = examined(body, examination);
             self.arriving(name, Metered { body, meter: upload.unwrap_or_default() }, is_gzip, bytes)
         }));
         if pass.is_some() {

@@ -58,7 +58,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError};
 
-use arriving::{Arriving, CallBytes, Upload};
+use arriving::{Arriving, CallBytes, Upload, examined};
 pub use dispatch::Dispatch;
 pub use door::Door;
 use envelope::Envelope;
@@ -239,8 +239,10 @@ impl EtcdApi {
             gateway = gateway.counting(Unfinished(Arc::new(move |bytes| unfinished.reach(bytes))));
         }
         let name = method.map_or("", |method| method.path);
+        let examination = meter.pass().and(counted.as_ref()).and_then(|_| Envelope::examination(&request));
         Box::pin(async move {
-            let request = request.map(|body| Metered { body: Arriving::json(body, counted), meter });
+            let request = request
+                .map(|body| Metered { body: Arriving::json(examined(body, examination), counted), meter });
             let response = gateway.answer(request).await;
             // One whose body was refused has not come to the interceptor.
             if let Some(visit) = visit {

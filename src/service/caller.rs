@@ -55,7 +55,7 @@ use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
 use crate::edge::bound::Bound;
 use crate::edge::client::Client;
-use crate::edge::connections::{Doorkeeper, Pass};
+use crate::edge::connections::{Doorkeeper, Examination, Pass};
 use crate::edge::gate::{Asker, CallPermit};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::edge::visits::Visit;
@@ -207,6 +207,22 @@ impl Doorkeeper for Service {
             return Some(Author::User { name, at });
         }
         self.caller(Credentials { client: client.clone(), ..credentials }).known()
+    }
+
+    fn examine(
+        self: Arc<Self>,
+        authorization: &str,
+        client: Client,
+        pass: Arc<Pass>,
+        visit: Option<Arc<Visit>>,
+    ) -> Examination {
+        let credentials = Credentials { client, ..Credentials::of_authorization(authorization) };
+        Box::pin(async move {
+            let caller = self.caller(credentials).during(visit).with_pass(Some(pass));
+            caller.prove(caller.deadline()).await?;
+            caller.author(&self.node.store.rules())?;
+            Ok(())
+        })
     }
 }
 

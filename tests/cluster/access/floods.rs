@@ -6,12 +6,16 @@ use std::io::Write as _;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
+use kvorum_etcd_proto::etcdserverpb::PutRequest;
+use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::timeout;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request};
 
 use super::{base64, fast, guard};
 use crate::support::cluster::TestCluster;
@@ -313,4 +317,28 @@ async fn a_strangers_compressed_messages_count_as_they_are_inflated() {
         writing.write_all(&call.concat()).await.unwrap();
     }
     assert!(timeout(PATIENCE, ended(reading, 1)).await.unwrap().contains(&1), "the oldest makes room");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_requests_of_callers_who_are_not_known_yet_are_all_answered() {
+    let cluster = fast().form(1).await;
+    let (callers, ports) = (guard(&cluster).await, ports(&cluster).await);
+    let user = json!({"name": "slow", "hashedPassword": base64(&bcrypt::hash("slow", 12).unwrap())});
+    cluster.http.post(&ports[0], "/v3/auth/user/add", &user).await.ok();
+    cluster.http.post(&ports[0], "/v3/auth/user/grant", &json!({"user": "slow", "role": "r"})).await.ok();
+    let (http, body) = (callers.patient().http, PUT.to_owned() + &" ".repeat(1_000_000));
+    for (shown, status) in [(format!("Basic {}", base64("slow:slow")), 200), ("stale.1".to_owned(), 401)] {
+        let headers = [("authorization", shown.as_str())];
+        let calls = ports.iter().cycle().take(24);
+        let calls = calls.map(|port| http.call("POST", port, "/v3/kv/range", &headers, body.clone()));
+        assert!(join_all(calls).await.iter().all(|answer| answer.status == status), "{status}");
+    }
+    let channel = Endpoint::from_shared(format!("http://{}", ports[1])).unwrap().connect().await.unwrap();
+    let calls = (0..24).map(|_| {
+        let mut put = Request::new(PutRequest { value: vec![0; 1_000_000].into(), ..PutRequest::default() });
+        put.metadata_mut().insert("token", "stale.1".parse().unwrap());
+        let mut client = KvClient::new(channel.clone());
+        async move { client.put(put).await.unwrap_err().code() }
+    });
+    assert_eq!(join_all(calls).await, [Code::Unauthenticated; 24]);
 }
