@@ -31,7 +31,7 @@ mod quotas;
 mod writes;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant as StdInstant};
@@ -81,7 +81,7 @@ pub struct Caller {
     /// Whether it has come by TLS.
     by_tls: bool,
     /// The address that it calls from, if it has come by a connection.
-    from: Option<IpAddr>,
+    from: Option<SocketAddr>,
     /// Whether it may only read, whatever its user may do.
     reads_only: bool,
     /// When it goes away, if that was said.
@@ -187,7 +187,7 @@ impl Service {
             visit: None,
             pass: None,
             by_tls,
-            from: addr.map(|addr| addr.ip()),
+            from: addr,
             reads_only,
             stays: None,
             goes_on: false,
@@ -203,7 +203,7 @@ impl Doorkeeper for Service {
     fn knows(self: Arc<Self>, authorization: Option<&str>, client: &Client) -> Option<Author> {
         let credentials = authorization.map(Credentials::of_authorization).unwrap_or_default();
         if let Some((name, password)) = credentials.login {
-            let at = self.logins.recall_password(&name, &password, client.holder())?;
+            let at = self.logins.recall_password(&name, &password, client.addr)?;
             return Some(Author::User { name, at });
         }
         self.caller(Credentials { client: client.clone(), ..credentials }).known()
@@ -261,11 +261,6 @@ impl Caller {
         self.asker.get()
     }
 
-    /// Its address, as one of all who take turns.
-    pub(super) fn address(&self) -> Holder {
-        self.from.map(Holder::at).unwrap_or_default()
-    }
-
     /// Takes a place among the calls of this kind, which `author` asks for, until what this gives is dropped.
     ///
     /// # Errors
@@ -278,7 +273,7 @@ impl Caller {
         if let Author::User { name, at: _ } = author {
             self.asker.set(Holder::user(name));
         }
-        gate.enter(calls, Asker { author, from: self.from, holder: self.holder() })
+        gate.enter(calls, Asker { author, from: self.from.map(|from| from.ip()), holder: self.holder() })
     }
 
     /// The same caller, of whose request `visit` takes note.
@@ -504,7 +499,8 @@ impl Caller {
         // they may do without it on the node's own machine.
         let is_of_users =
             matches!(request, Request::Passwords | Request::Write(Command { write: Write::Access(_), .. }));
-        if has_secret && is_of_users && self.from.is_some_and(|from| !from.to_canonical().is_loopback()) {
+        if has_secret && is_of_users && self.from.is_some_and(|from| !from.ip().to_canonical().is_loopback())
+        {
             return Err(Error::Unauthorized(
                 "this call needs the cluster secret while authentication is off, as it changes users or \
                  tells of their passwords: show it as `Authorization: Bearer SECRET`, or call from the \
@@ -572,7 +568,7 @@ impl Caller {
     /// The revision of the rules by which the password is right. It waits for its check for as long as the
     /// caller does, also beyond the time of a request.
     async fn verify(&self, name: &str, password: &str) -> Result<u64, Error> {
-        let (service, from) = (&self.service, self.address());
+        let (service, from) = (&self.service, self.from);
         if let Some(at) = service.logins.recall_password(name, password, from) {
             return Ok(at);
         }

@@ -1,5 +1,6 @@
 //! Logging in, and the key by which members know each other once callers have to.
 
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,7 +12,6 @@ use crate::access::{AccessChange, AccessRefusal, Author, MEMBERS_KEY};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::deadline::Deadline;
-use crate::edge::inflight::Holder;
 use crate::error::Error;
 
 /// Letters of a token.
@@ -26,7 +26,12 @@ impl Service {
     /// # Errors
     /// [`Error::Access`] when they do not belong together or nobody has to log in, and when the
     /// cluster can't take note of it.
-    pub async fn log_in(&self, name: &str, password: &str, from: Holder) -> Result<String, Error> {
+    pub async fn log_in(
+        &self,
+        name: &str,
+        password: &str,
+        from: Option<SocketAddr>,
+    ) -> Result<String, Error> {
         let mut tries = 0;
         loop {
             tries += 1;

@@ -1,5 +1,6 @@
 //! Whether a name and a password belong together, by the rules that this node knows.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::OnceCell;
@@ -8,7 +9,6 @@ use super::SignedTokens;
 use super::passwords::{Passwords, Ticket};
 use crate::access::AccessRefusal;
 use crate::edge::bound::Bound;
-use crate::edge::inflight::Holder;
 use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
@@ -54,7 +54,11 @@ impl Logins {
     ///
     /// # Errors
     /// [`Error::Invalid`] when it is too long, [`Error::Overloaded`] when too many wait.
-    pub(super) async fn hash_password(&self, password: String, from: Holder) -> Result<String, Error> {
+    pub(super) async fn hash_password(
+        &self,
+        password: String,
+        from: Option<SocketAddr>,
+    ) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::Invalid(format!("a password has at most {MAX_PASSWORD_BYTES} bytes")));
         }
@@ -62,7 +66,7 @@ impl Logins {
             return Ok(String::new());
         }
         let cost = self.passwords.cost;
-        let ticket = Ticket { from, name: Holder::default(), tag: None };
+        let ticket = Ticket::of(from, "", None);
         let hashed = self.passwords.run(ticket, move || bcrypt::hash_with_result(password, cost)).await;
         let hashed = hashed.ok_or_else(|| self.too_many())?;
         let parts = (*hashed).as_ref().map_err(|error| self.node.internal(format!("bcrypt: {error}")))?;
@@ -75,13 +79,18 @@ impl Logins {
         self.refusals.by(Bound::Logins)
     }
 
-    fn ticket(&self, name: &str, password: &str, hash: &str, from: Holder) -> Ticket {
-        Ticket { from, name: Holder::user(name), tag: self.passwords.tag(name, password, hash) }
+    fn ticket(&self, name: &str, password: &str, hash: &str, from: Option<SocketAddr>) -> Ticket {
+        Ticket::of(from, name, self.passwords.tag(name, password, hash))
     }
 
     /// The revision of the rules by which name and password belong together, as was found out lately for the
     /// address `from`.
-    pub(super) fn recall_password(&self, name: &str, password: &str, from: Holder) -> Option<u64> {
+    pub(super) fn recall_password(
+        &self,
+        name: &str,
+        password: &str,
+        from: Option<SocketAddr>,
+    ) -> Option<u64> {
         let rules = self.node.store.rules();
         let hash = rules.user(name).map_or("", |user| &user.hash);
         let at = self.passwords.recall(self.ticket(name, password, hash, from))?;
@@ -98,7 +107,7 @@ impl Logins {
         &self,
         name: &str,
         password: &str,
-        from: Holder,
+        from: Option<SocketAddr>,
     ) -> Result<(u64, Arc<SharedToken>), Error> {
         let (at, hash) = {
             let rules = self.node.store.rules();

@@ -3,9 +3,9 @@
 //! There is one thread for every four cores, so that however many log in, Raft and requests go on. The
 //! threads are not made nicer than others, because a busy machine would then let nobody in.
 //!
-//! Addresses take turns in the line, and within an address the names do. So a flood of guesses delays another
-//! address or another name by one check for each turn, and only equals in both stand behind it. Callers who
-//! wait with the same name and password get the answer of one check.
+//! Addresses take turns in the line, and within an address both connections and names do. So a flood of
+//! guesses by one connection or for one name delays others by one check for each turn. Callers who wait with
+//! the same name and password get the answer of one check.
 //!
 //! A name and a password that belonged together are remembered for a while, by a keyed hash in memory alone:
 //! a client that shows them with each request pays once. That holds for its address alone, or anybody could
@@ -13,6 +13,7 @@
 
 use std::any::Any;
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -56,10 +57,20 @@ pub(super) struct Passwords {
 pub(super) struct Ticket {
     /// Its address.
     pub(super) from: Holder,
+    /// Its connection, among those of the address.
+    pub(super) port: u16,
     /// The name that it gives, whether a user has it or not.
     pub(super) name: Holder,
     /// Work with the same tag has the same result; `None` is like no other.
     pub(super) tag: Option<Tag>,
+}
+
+impl Ticket {
+    /// That of a caller who gives `name`; `from` is `None` for a socket of this machine.
+    pub(super) fn of(from: Option<SocketAddr>, name: &str, tag: Option<Tag>) -> Self {
+        let (from, port) = from.map(|from| (Holder::at(from.ip()), from.port())).unwrap_or_default();
+        Self { from, port, name: Holder::user(name), tag }
+    }
 }
 
 impl Passwords {
@@ -154,7 +165,7 @@ struct Line {
 
 impl Line {
     /// Puts a caller at the end. Where there is no room, the newest one goes of the address that has most,
-    /// and within it of the name that has most.
+    /// and within it of the connection or the name that has most.
     fn add(&mut self, waiter: Waiter) {
         self.waiters.push(waiter);
         if self.waiters.len() > MAX_WAITING {
@@ -163,12 +174,15 @@ impl Line {
         if self.waiters.len() <= MAX_WAITING {
             return;
         }
-        let groups = |ticket: Ticket| [(ticket.from, None), (ticket.from, Some(ticket.name))];
+        let groups = |Ticket { from, port, name, .. }| {
+            [(from, None, None), (from, Some(port), None), (from, None, Some(name))]
+        };
         let mut sizes = HashMap::<_, usize>::new();
         for group in self.waiters.iter().flat_map(|waiter| groups(waiter.ticket)) {
             *sizes.entry(group).or_default() += 1;
         }
         let crowds = self.waiters.iter().map(|waiter| groups(waiter.ticket).map(|group| sizes.get(&group)));
+        let crowds = crowds.map(|[address, connection, name]| (address, connection.max(name)));
         if let Some((newest, _)) = crowds.enumerate().max_by_key(|(_, crowd)| *crowd) {
             self.waiters.remove(newest);
         }
@@ -178,15 +192,16 @@ impl Line {
         self.waiters.retain(|waiter| !waiter.answer.is_closed());
     }
 
-    /// Takes the caller whose turn it is. The others of its address go to the end, and those of its name
-    /// last.
+    /// Takes the caller whose turn it is. The others of its address go to the end, and those of its
+    /// connection or its name last.
     fn begin(&mut self) -> Option<Waiter> {
         self.forget_the_gone();
         let is_new = |waiter: &Waiter| waiter.ticket.tag.is_none_or(|tag| !self.begun.contains(&tag));
         let next = self.waiters.remove(self.waiters.iter().position(is_new)?);
-        let Ticket { from, name, tag } = next.ticket;
+        let Ticket { from, port, name, tag } = next.ticket;
         self.begun.extend(tag);
-        self.waiters.sort_by_key(|other| (other.ticket.from == from).then_some(other.ticket.name == name));
+        let likeness = |other: Ticket| u8::from(other.port == port) + u8::from(other.name == name);
+        self.waiters.sort_by_key(|other| (other.ticket.from == from).then(|| likeness(other.ticket)));
         Some(next)
     }
 
@@ -226,12 +241,14 @@ mod tests {
     }
 
     impl Fixture {
-        /// `login` is an address, a name and a password.
+        /// `login` is an address, with a port or without, a name and a password.
         fn add(&self, login: &str) -> oneshot::Receiver<Found> {
             let (from, rest) = login.split_once(' ').unwrap();
+            let (from, port) =
+                from.split_once(':').map_or((from, 0), |(from, port)| (from, port.parse().unwrap()));
             let (name, _) = rest.split_once(' ').unwrap();
             let tag = Some(<Sha256 as sha2::Digest>::digest(rest).into());
-            let ticket = Ticket { from: Holder::user(from), name: Holder::user(name), tag };
+            let ticket = Ticket { from: Holder::user(from), port, name: Holder::user(name), tag };
             let (done, login) = (Arc::clone(&self.done), login.to_owned());
             let work = Box::new(move || {
                 done.lock().push(login);
@@ -277,7 +294,8 @@ mod tests {
         let is_refused = |found: &mut oneshot::Receiver<Found>| {
             matches!(found.try_recv(), Err(oneshot::error::TryRecvError::Closed))
         };
-        let mut flood: Vec<_> = (0..MAX_WAITING).map(|guess| line.add(&format!("a x {guess}"))).collect();
+        let mut flood: Vec<_> =
+            (0..MAX_WAITING).map(|guess| line.add(&format!("a:{guess} x {guess}"))).collect();
         assert!(is_refused(&mut line.add("a x more")));
         let mut others = ["b x right", "a y right"].map(|login| line.add(login));
         assert!(!others.iter_mut().any(is_refused));
@@ -286,11 +304,24 @@ mod tests {
         assert!(!is_refused(&mut line.add("a x more")), "a caller who has gone leaves its place");
     }
 
+    #[test]
+    fn behind_one_address_neither_new_names_nor_new_connections_keep_another_login_waiting() {
+        let floods: [fn(usize) -> String; 2] =
+            [|nth| format!("a:1 n{nth} 1"), |nth| format!("a:{nth} x {nth}")];
+        for flood in floods {
+            let line = Fixture::default();
+            let _flood: Vec<_> = (0..MAX_WAITING).map(|nth| line.add(&flood(nth))).collect();
+            let _others = [line.add("a:9999 bob right"), line.add(&flood(MAX_WAITING))];
+            assert_eq!(line.serve()[1], "a:9999 bob right");
+        }
+    }
+
     #[tokio::test]
     async fn a_right_password_is_remembered_for_its_address_alone() {
         let passwords = Passwords::new(4, Handle::current());
         let ticket = |from, password| Ticket {
             from: Holder::user(from),
+            port: 0,
             name: Holder::user("bob"),
             tag: passwords.tag("bob", password, "hash"),
         };

@@ -81,9 +81,8 @@ impl Direct {
         }
         let name = self.user.name();
         if self.token.is_none() && dice.chance(30) {
-            let from = Credentials::default().client.holder();
             let logging_in =
-                move |service: Arc<Service>| async move { service.log_in(name, name, from).await };
+                move |service: Arc<Service>| async move { service.log_in(name, name, None).await };
             let heard = self.reach(node, dice, logging_in).await;
             trace::note(|| format!("{name} logs in at {node}: {}", matches!(heard, Heard::Answer(Ok(_)))));
             match heard {

@@ -78,7 +78,7 @@ impl Auth for Services {
         if let Some(visit) = &Envelope::of(request.extensions()).visit {
             visit.note_login(&request.get_ref().name);
         }
-        let from = Envelope::of(request.extensions()).client.holder();
+        let from = Envelope::of(request.extensions()).client.addr;
         let pass = Envelope::of(request.extensions()).pass().cloned();
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let token =

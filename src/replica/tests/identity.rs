@@ -11,7 +11,6 @@ use super::*;
 use crate::access::{AccessChange, AccessRefusal, Grant, MONITORING, ROOT, Right};
 use crate::edge::bound::Bound;
 use crate::edge::client::Client;
-use crate::edge::inflight::Holder;
 use crate::service::{Caller, Credentials, NotWatched};
 use crate::watch::WatchRequest;
 
@@ -77,7 +76,7 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Error>) -> AccessRefusal {
 }
 
 fn log_in(node: &Node, name: &str, password: &str) -> Result<String, Error> {
-    node.run(node.replica.service.log_in(name, password, Holder::default()))
+    node.run(node.replica.service.log_in(name, password, None))
 }
 
 fn put(node: &Node, caller: &Caller, key: &'static str) -> Result<(), Error> {
@@ -231,7 +230,7 @@ fn with_a_slow_user() -> Node {
 
 fn begin_login(node: &Node, name: &'static str, password: String) -> JoinHandle<Result<String, Error>> {
     let service = Arc::clone(&node.replica.service);
-    node.runtime.spawn(async move { service.log_in(name, &password, Holder::default()).await })
+    node.runtime.spawn(async move { service.log_in(name, &password, None).await })
 }
 
 #[test]

@@ -86,7 +86,7 @@ impl Caller {
             Author::Anyone => "anybody".to_owned(),
         };
         let from =
-            self.from.map_or_else(|| "this machine".to_owned(), |from| from.to_canonical().to_string());
+            self.from.map_or_else(|| "this machine".to_owned(), |from| from.ip().to_canonical().to_string());
         // Before it too: the change is made also if its caller goes away, and then nothing is told after it.
         tracing::info!(change = described, by, from, "a change of users and roles is asked for");
         self.service.share_members_key(self.patience()).await?;
@@ -111,7 +111,7 @@ impl Caller {
         // Hashing is work, and not for everybody.
         self.ask(Request::Passwords).await?;
         let no_password = password.is_none();
-        let hash = self.service.logins.hash_password(password.unwrap_or_default(), self.address()).await?;
+        let hash = self.service.logins.hash_password(password.unwrap_or_default(), self.from).await?;
         self.change_access(AccessChange::AddUser { name, hash, no_password }).await
     }
 
@@ -129,7 +129,7 @@ impl Caller {
     /// As [`Self::change_access`].
     pub async fn set_password(&self, name: String, password: String) -> Result<(), Error> {
         self.ask(Request::Passwords).await?;
-        let hash = self.service.logins.hash_password(password, self.address()).await?;
+        let hash = self.service.logins.hash_password(password, self.from).await?;
         self.change_access(AccessChange::SetPassword { name, hash }).await
     }
 }
