@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use kvorum_tls::Acceptor;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::unconstrained;
@@ -61,8 +60,6 @@ const REST: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The time without a shortage after which they do so again.
 const CALM: Duration = Duration::from_secs(10);
-/// The most that wait so, each with a descriptor beyond the places. The system holds those behind them.
-const MOST_WAITING: usize = 32;
 /// The time between two warnings of refused connections.
 const WARNING_PAUSE: Duration = Duration::from_secs(10);
 
@@ -97,6 +94,17 @@ pub trait Doorkeeper: Send + Sync {
     ) -> Examination;
 }
 
+/// The listener at which a connection comes.
+#[derive(Debug, Clone, Copy)]
+pub struct Port {
+    /// Whether it is for clients, and not for members alone.
+    pub serves_clients: bool,
+    /// Whether those need no certificate.
+    pub serves_anybody: bool,
+    /// Whether it accepts nobody else while a newcomer waits, and no member can be behind that one.
+    pub may_wait: bool,
+}
+
 /// The places for connections, of all listeners together.
 #[derive(Debug)]
 pub struct Connections {
@@ -106,7 +114,6 @@ pub struct Connections {
     strangers: Strangers,
     /// When descriptors became short, and when they last were.
     shortage: Mutex<Option<(Instant, Instant)>>,
-    waiting: Semaphore,
     /// Everybody may call until there is one.
     keeper: OnceLock<(Weak<dyn Doorkeeper>, Refusals)>,
     begun: Instant,
@@ -148,7 +155,6 @@ impl Connections {
                 unread: Crowd::new(UNREAD_BYTES),
             },
             shortage: Mutex::new(None),
-            waiting: Semaphore::new(MOST_WAITING),
             keeper: OnceLock::new(),
             begun: Instant::now(),
             next: AtomicU64::new(0),
@@ -163,17 +169,17 @@ impl Connections {
         self.keeper.get_or_init(|| (keeper, refusals));
     }
 
-    /// A place for a connection that has just come from `address` and will be met by `acceptor`; `None`, and
+    /// A place for a connection that has just come from `address` to `port`; `None`, and
     /// counted, if nobody makes room.
-    pub async fn admit(self: &Arc<Self>, address: Holder, acceptor: &Acceptor) -> Option<ConnectionPermit> {
-        let is_open = acceptor.serves_anybody() && self.asking().is_none();
-        let Some(descriptor) = self.descriptor(is_open, acceptor.serves_clients()).await else {
+    pub async fn admit(self: &Arc<Self>, address: Holder, port: Port) -> Option<ConnectionPermit> {
+        let is_open = port.serves_anybody && self.asking().is_none();
+        let Some(descriptor) = self.descriptor(is_open, port.may_wait).await else {
             self.refuse();
             return None;
         };
         let cut = CancellationToken::new();
         let Strangers { newcomers, at_members_port, .. } = &self.strangers;
-        let crowd = if acceptor.serves_clients() { newcomers } else { at_members_port };
+        let crowd = if port.serves_clients { newcomers } else { at_members_port };
         let link = Arc::new(Link {
             of: Arc::clone(self),
             number: self.next.fetch_add(1, Relaxed),
@@ -201,7 +207,6 @@ impl Connections {
     /// only just come or whose login is being checked will soon be proven, and is waited for if this one
     /// `may_wait`.
     async fn descriptor(&self, is_open: bool, may_wait: bool) -> Option<OwnedSemaphorePermit> {
-        let mut waiting = None;
         loop {
             {
                 // In line before anybody is closed, or another listener could take what that frees.
@@ -209,8 +214,7 @@ impl Connections {
                 if let Some(free) = freed.as_mut().now_or_never() {
                     return free.ok();
                 }
-                waiting = waiting.or_else(|| self.waiting.try_acquire().ok());
-                let is_patient = may_wait && waiting.is_some() && self.is_shortage_new();
+                let is_patient = may_wait && self.is_shortage_new();
                 let (crowd, an_idle_one) =
                     (self.fuller_crowd(), || self.close_an_idle_one(&mut self.clients.lock()));
                 if ((is_open || crowd.weight() == 0) && an_idle_one())
@@ -659,6 +663,8 @@ impl Drop for Checking<'_> {
 mod tests {
     use super::*;
 
+    const CLIENTS: Port = Port { serves_clients: true, serves_anybody: true, may_wait: true };
+
     /// Knows those who show the word "right".
     struct Keeper;
 
@@ -681,7 +687,7 @@ mod tests {
     }
 
     fn admit(connections: &Arc<Connections>) -> ConnectionPermit {
-        connections.admit(Holder::default(), &Acceptor::default()).now_or_never().unwrap().unwrap()
+        connections.admit(Holder::default(), CLIENTS).now_or_never().unwrap().unwrap()
     }
 
     /// Places at which callers are asked who they are, for as long as the keeper lives.
@@ -714,8 +720,7 @@ mod tests {
         assert!((&mut check).now_or_never().is_none());
 
         tokio::time::sleep(REST).await;
-        let acceptor = Acceptor::default();
-        let mut next = Box::pin(connections.admit(Holder::default(), &acceptor));
+        let mut next = Box::pin(connections.admit(Holder::default(), CLIENTS));
         assert!((&mut next).now_or_never().is_none() && is_cut(&oldest));
         drop(oldest);
         assert!(next.await.is_some() && !is_cut(&other) && !all.iter().any(|link| is_cut(link)));
@@ -771,15 +776,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_at_clients_ports_ends_no_handshake_at_the_members_own() {
-        let for_members =
-            Acceptor::new("peer", &[], None, Some(kvorum_tls::Policy::default()), Arc::default());
+        let for_members = Port { serves_clients: false, serves_anybody: false, may_wait: false };
         // Short of places in the pool, and short of descriptors.
         for (clients, flood) in [(2 * STRANGERS_CONNECTIONS, STRANGERS_CONNECTIONS), (0, 3)] {
             let (connections, _keeper) = kept(clients, 4);
-            let member = connections.admit(Holder::default(), &for_members).await.unwrap();
+            let member = connections.admit(Holder::default(), for_members).await.unwrap();
             let flood: Vec<_> = (0..flood).map(|_| admit(&connections)).collect();
             tokio::time::sleep(REST).await;
-            drop(connections.admit(Holder::default(), &Acceptor::default()).now_or_never());
+            drop(connections.admit(Holder::default(), CLIENTS).now_or_never());
             assert!(is_cut(&flood[0]) && !is_cut(&member));
         }
     }
@@ -796,17 +800,17 @@ mod tests {
         let connections = places(1, 1);
         let [idle, newcomer] = [(); 2].map(|()| admit(&connections));
         tokio::time::sleep(REST).await;
-        assert!(connections.admit(Holder::default(), &Acceptor::default()).now_or_never().is_none());
+        assert!(connections.admit(Holder::default(), CLIENTS).now_or_never().is_none());
         assert!(is_cut(&idle) && !is_cut(&newcomer));
     }
 
     #[tokio::test]
     async fn a_login_that_is_being_checked_is_waited_for_while_the_shortage_is_new() {
         let (connections, _keeper) = kept(0, 1);
-        let (logging_in, acceptor) = (admit(&connections), Acceptor::default());
+        let logging_in = admit(&connections);
         let login = call(&logging_in, "", true).unwrap();
         let _checking = Checking::begin(login.pass().unwrap());
-        let mut next = pin!(connections.admit(Holder::default(), &acceptor));
+        let mut next = pin!(connections.admit(Holder::default(), CLIENTS));
         assert!(next.as_mut().now_or_never().is_none() && !is_cut(&logging_in));
         connections.shortage.lock().as_mut().unwrap().0 -= PATIENCE;
         tokio::select! {

@@ -13,6 +13,7 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
 use super::client::Client;
+use super::connections::Port;
 
 /// How long a connection may be silent before its other side is asked for a sign of life.
 const SILENCE: Duration = Duration::from_secs(30);
@@ -24,6 +25,11 @@ const QUESTIONS: u32 = 3;
 /// shorter time would end a connection whose first question alone got lost.
 #[cfg(target_os = "linux")]
 const RECEIPT_MS: u32 = (SILENCE.as_secs() as u32 + QUESTIONS * INTERVAL.as_secs() as u32) * 1_000;
+
+/// The port at which `acceptor` meets newcomers, who `may_wait` there or not.
+pub(crate) fn port(acceptor: &Acceptor, may_wait: bool) -> Port {
+    Port { serves_clients: acceptor.serves_clients(), serves_anybody: acceptor.serves_anybody(), may_wait }
+}
 
 /// Sets an accepted connection up and shakes hands, if TLS is spoken; `None` if nothing comes of that.
 pub(crate) async fn meet(stream: TcpStream, acceptor: &Acceptor) -> Option<(Accepted, Client)> {

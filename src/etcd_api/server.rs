@@ -191,7 +191,7 @@ impl Drop for GrpcServer {
 
 /// Accepts until told to stop, then ends what was accepted.
 async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: watch::Receiver<Phase>) {
-    let options = Arc::new(options);
+    let (port, options) = (sockets::port(&options.acceptor, true), Arc::new(options));
     let mut connections = JoinSet::new();
     while *phase.borrow_and_update() == Phase::Serving {
         tokio::select! {
@@ -200,7 +200,7 @@ async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: 
             Some(_) = connections.join_next() => {}
             accepted = door.accept() => match accepted {
                 Ok((arrival, address)) => {
-                    let place = options.connections.admit(address, &options.acceptor).await;
+                    let place = options.connections.admit(address, port).await;
                     let Some(place) = place else { continue };
                     let (api, options, phase) = (api.clone(), Arc::clone(&options), phase.clone());
                     connections.spawn(async move {

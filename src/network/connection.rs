@@ -218,7 +218,9 @@ impl Worker {
 
     /// Takes a connection in, after its handshake if it has one; refuses it if there is no place for it.
     pub(super) async fn admit(self: Rc<Self>, stream: TcpStream) -> Option<(Socket, Option<SocketAddr>)> {
-        let place = self.places.admit(Holder::at(stream.peer_addr().ok()?.ip()), &self.acceptor).await?;
+        // Actix would go on accepting, and members may stand in its queue.
+        let port = sockets::port(&self.acceptor, false);
+        let place = self.places.admit(Holder::at(stream.peer_addr().ok()?.ip()), port).await?;
         let meeting = async {
             let (accepted, client) = sockets::meet(stream, &self.acceptor).await?;
             // Without a place it is told so, unless it turns out to be a member's.
