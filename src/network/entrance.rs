@@ -143,7 +143,7 @@ fn routed_path(request: &Request) -> Cow<'_, str> {
 /// Refuses what may not be asked for on this connection.
 fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Response<BoxBody>> {
     let refusal = if is_for_peers && !connection.is_for_peers() {
-        let reason = "only members may call this, who show a certificate in a handshake of their own";
+        let reason = "only members may call this, who prove that in a handshake of their own";
         Failure::Service(Error::Unauthorized(reason.to_owned()))
     } else if !is_for_peers && !connection.is_for_clients() {
         Failure::invalid(if connection.client().speaks_tls {

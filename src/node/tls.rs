@@ -194,6 +194,7 @@ fn settings(config: &Config, data: &DataDir, party: &'static str, side: &TlsSide
         names,
         names_users: side.names_users,
         are_members: party == "peers",
+        proves_secret: party == "peers" && config.security.demands_secret(),
         least: match config.security.tls.min_version {
             TlsVersion::Tls12 => Version::Tls12,
             TlsVersion::Tls13 => Version::Tls13,

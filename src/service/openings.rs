@@ -63,7 +63,8 @@ impl Reach {
         let is_plain = has_plain || (has_clients && (!clients.is_on() || clients.allows_plaintext));
         if is_plain && !clients.is_on() {
             let message = format!(
-                "{plain}; make certificates, and start each node with its --cert-file and --key-file"
+                "{plain}; make certificates, and restart the nodes together, each with its --cert-file and \
+                 --key-file"
             );
             tell("plain_text", &message, &certificates_for(nodes));
         } else if has_plain {
@@ -82,6 +83,8 @@ impl Reach {
             let command = if config.etcd.as_ref().is_some_and(|etcd| !etcd.serves_http) {
                 // It has no port for Kvorum's own commands.
                 "etcdctl user add root && etcdctl auth enable"
+            } else if has_secret && clients.is_on() {
+                "kvorum auth enable --cacert FILE --cluster-secret-file FILE"
             } else if has_secret {
                 "kvorum auth enable --cluster-secret-file FILE"
             } else {

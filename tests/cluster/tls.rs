@@ -257,6 +257,14 @@ async fn a_cluster_with_a_secret_gets_certificates_node_by_node() {
     Box::pin(goes_over_to_tls(Builder::new().secret("correct-horse-battery-staple"))).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_prove_a_secret_need_no_authority_for_the_certificates_of_their_common_port() {
+    let certificates = Certificates::new("a cluster");
+    let builder = certificates.cluster().secret("correct-horse-battery-staple");
+    let cluster = builder.options(|options| options.trusted_ca_file = None).form(2).await;
+    cluster.put(2, "k", "v").await.ok();
+}
+
 async fn goes_over_to_tls(builder: Builder) {
     let certificates = Certificates::new("a cluster");
     let mut cluster = builder.form(3).await;

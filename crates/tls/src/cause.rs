@@ -166,7 +166,7 @@ pub(crate) fn authorities(settings: &Settings) -> String {
     match &settings.files.authorities {
         Some(file) => format!("an authority in {}", path(file)),
         None => {
-            format!("an authority in {} (there is no file of authorities)", path(&settings.files.certificate))
+            format!("an authority in {} (there is no --trusted-ca-file)", path(&settings.files.certificate))
         }
     }
 }

@@ -38,7 +38,8 @@ pub enum ConnectError {
     /// The other side has no secret, or differs from this one in whether it has certificates.
     #[error(
         "it was started without a cluster secret, or only one of the two nodes has certificates for nodes; \
-         start all nodes with the same --cluster-secret-file, and all or none with certificates"
+         start all nodes with the same --cluster-secret-file, and with --peer-allow-plaintext until all have \
+         certificates"
     )]
     NoSecret,
     /// The other side does not prove this node's secret.

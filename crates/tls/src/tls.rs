@@ -39,6 +39,7 @@ impl Version {
 }
 
 /// The terms on which one party is met.
+#[expect(clippy::struct_excessive_bools, reason = "each is a term of its own")]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
     /// A name for the party: `clients` or `peers`.
@@ -55,6 +56,9 @@ pub struct Settings {
     pub names_users: bool,
     /// Whether the party are members, who connect to each other both ways.
     pub are_members: bool,
+    /// Whether members that are called prove the cluster's secret. Their certificates need no authority then,
+    /// unless one is named.
+    pub proves_secret: bool,
     /// The lowest version.
     pub least: Version,
 }
@@ -102,7 +106,8 @@ impl Made {
             server.send_tls13_tickets = 0;
         }
 
-        let believes_all = settings.self_signed.is_some() && files.authorities.is_none();
+        let believes_all =
+            (settings.self_signed.is_some() || settings.proves_secret) && files.authorities.is_none();
         let verifier: Arc<dyn ServerCertVerifier> = if believes_all {
             Arc::new(AnyServer::new(&provider))
         } else {
