@@ -39,7 +39,7 @@ async fn run(members: Weak<Members>) {
 impl Members {
     /// Heeds the end of the certificate that this node shows to members, until which it has so many
     /// `seconds`; the first call counts.
-    pub(crate) fn mind_certificate(self: &Arc<Self>, seconds: impl Fn() -> i64 + Send + Sync + 'static) {
+    pub fn mind_certificate(self: &Arc<Self>, seconds: impl Fn() -> i64 + Send + Sync + 'static) {
         if self.certificate_seconds.set(Box::new(seconds)).is_ok() {
             self.node.runtime.spawn(run(Arc::downgrade(self)));
         }
