@@ -1,4 +1,4 @@
-// The cluster at a glance, and for each trouble the command that helps, as docs/operations.md has it.
+// The cluster at a glance, and for each trouble the command that helps, as docs/emergency.md has it.
 
 import { call, everywhere, get, poll, session } from '../api.js';
 import { figure, histogram, lineChart, quantile, since } from '../chart.js';

@@ -1,5 +1,5 @@
 # Alerting rules for Prometheus. What each means and what to do first is in
-# docs/operations.md, "Alerts"; they are tested by tests/monitoring/alerts.yml.
+# docs/monitoring.md, "Alerts"; they are tested by tests/monitoring/alerts.yml.
 #
 # They expect the HTTP port of every node to be scraped, by one job for each cluster whose
 # name begins with `kvorum`.

@@ -1,4 +1,4 @@
-//! The manual as a script: commands are taken out of `docs/operations.md`, and run as they stand there.
+//! The manual as a script: commands are taken out of the pages in `docs/`, and run as they stand there.
 //!
 //! A comment that no reader of the page sees marks a block whose commands are run: `<!-- run: NAME -->` on
 //! the line before it. Addresses, folders and times are others here. Each line that the manual shows has to
@@ -151,8 +151,11 @@ impl Operator {
     }
 }
 
+/// All pages of the manual, one after the other.
 fn manual() -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operations.md")).unwrap()
+    let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")).unwrap();
+    let pages = pages.map(|page| page.unwrap().path()).filter(|page| page.is_file());
+    pages.map(|page| fs::read_to_string(page).unwrap()).collect()
 }
 
 /// The commands of the block with this name, and what the manual shows of their output.

@@ -165,12 +165,12 @@ all_names_exist() {
     names_exist "$ETCD_WORK/kvorum.txt" $names && names_exist "$ETCD_WORK/etcd.txt" "${ETCD_NAMES[@]}"
 }
 
-# Every figure is explained in the table of docs/operations.md, where `kvorum_` is left out.
+# Every figure is explained in the table of docs/monitoring.md, where `kvorum_` is left out.
 all_figures_are_explained() {
     local name unexplained=0
     while read -r name; do
-        grep -qE "\`${name#kvorum_}[\`{]" "$ROOT/docs/operations.md" && continue
-        say "docs/operations.md does not explain $name"
+        grep -qE "\`${name#kvorum_}[\`{]" "$ROOT/docs/monitoring.md" && continue
+        say "docs/monitoring.md does not explain $name"
         unexplained=1
     done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$ETCD_WORK/kvorum.txt")
     return "$unexplained"

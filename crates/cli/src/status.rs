@@ -93,7 +93,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         print(&overview, io)?;
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
-        let hint = "clients may write to both; see \"Losing a majority\" in docs/operations.md";
+        let hint = "clients may write to both; see \"Losing a majority\" in docs/emergency.md";
         return Err(Failure::failed("superseded", superseded).hint(hint));
     }
     if overview.leader_id.is_some() {
@@ -102,7 +102,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.damage.is_some()) {
-            let hint = "nodes mend that themselves if they can; see \"Damaged data\" in docs/operations.md";
+            let hint = "nodes mend that themselves if they can; see \"Damaged data\" in docs/emergency.md";
             return Err(Failure::failed("damage", "the data of a node is damaged").hint(hint));
         }
         return Ok(());
