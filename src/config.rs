@@ -21,6 +21,7 @@ mod security;
 mod storage;
 mod tls;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -28,6 +29,8 @@ use std::path::PathBuf;
 use std::thread;
 
 use tracing_subscriber::EnvFilter;
+
+use twox_hash::XxHash3_64;
 
 use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
@@ -172,6 +175,20 @@ impl Config {
         options.advertise_addr = Some(config.network.advertise_addr);
         options.peer_addr = config.network.peer_addr;
         Ok(toml::to_string(&options).expect("checked options are within what TOML can write"))
+    }
+
+    /// Names the cluster that this node forms with others by itself, in 16 hexadecimal digits; `None` if it
+    /// forms none.
+    ///
+    /// `join` must have the node's address letter by letter. A name that only happens to lead here, as that of
+    /// a load balancer does, would have each node take itself for the whole list.
+    pub fn plan_key(&self) -> Option<String> {
+        if let Some(etcd) = &self.etcd {
+            return etcd.plan.as_ref().map(|plan| plan.key.clone());
+        }
+        let list: BTreeSet<_> = self.network.join.iter().map(String::as_str).collect();
+        let key = || XxHash3_64::oneshot(list.iter().copied().collect::<Vec<_>>().join(",").as_bytes());
+        list.contains(self.network.advertise_addr.as_str()).then(|| format!("{:016x}", key()))
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {

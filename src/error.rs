@@ -348,6 +348,8 @@ pub enum Error {
         reason: String,
         /// When a retry makes sense.
         retry_after: Duration,
+        /// True if the node has no cluster and is not about to get one, so that waiting does not help.
+        has_no_cluster: bool,
     },
     /// Refused for the sake of others. Not carried out.
     #[error("{reason} (bound: {}); it was not carried out, try again in {} s", bound.name(), whole_seconds(*retry_after))]
@@ -412,7 +414,16 @@ pub fn whole_seconds(retry_after: Duration) -> u64 {
 impl Error {
     /// [`Self::Unavailable`] with the usual pause.
     pub fn unavailable(reason: impl Into<String>) -> Self {
-        Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER }
+        Self::Unavailable { reason: reason.into(), retry_after: RETRY_AFTER, has_no_cluster: false }
+    }
+
+    /// The same [`Self::Unavailable`], which says whether the node `lacks` a cluster.
+    #[must_use]
+    pub fn without_cluster(mut self, lacks: bool) -> Self {
+        if let Self::Unavailable { has_no_cluster, .. } = &mut self {
+            *has_no_cluster = lacks;
+        }
+        self
     }
 
     /// [`Self::Overloaded`] in the usual words of `bound`, with the usual pause.

@@ -10,7 +10,6 @@
 //! `shutdown_timeout` bounds all of it, and cuts off only what a crash would.
 
 mod form;
-mod join;
 mod listeners;
 mod rebuild;
 mod report;
@@ -153,7 +152,6 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         max_inflight_bytes = limits.max_inflight_bytes,
         "the node is running"
     );
-    join::start(config, &service.members, runtime.handle());
     form::start(config, &service.members, runtime.handle());
     drop(inside);
     let (runtime, etcd_runtime) = (OwnedRuntime(Some(runtime)), OwnedRuntime(Some(etcd_runtime)));

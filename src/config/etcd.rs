@@ -62,10 +62,3 @@ pub struct Founder {
     /// The address at which the others reach it.
     pub addr: String,
 }
-
-impl Plan {
-    /// The member that makes the cluster once all are there.
-    pub fn founder(&self) -> Option<NodeId> {
-        self.members.keys().next().copied()
-    }
-}

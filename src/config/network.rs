@@ -18,7 +18,7 @@ pub struct NetworkConfig {
     pub advertise_addr: String,
     /// The address that serves clients of etcd over gRPC, if the node does.
     pub grpc_addr: Option<String>,
-    /// The nodes that it asks to take it into their cluster as long as it belongs to none.
+    /// The nodes whose cluster it joins as long as it has none, or forms with them if it is on the list.
     pub join: Vec<String>,
     /// The role that it is to have there.
     pub join_as: JoinAs,

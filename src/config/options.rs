@@ -83,7 +83,7 @@ options! {
     #[arg(env = "KVORUM_ADVERTISE_ADDR", value_name = "HOST:PORT", help_heading = NODE)]
     advertise_addr: String = None;
 
-    /// Nodes of a cluster that this one asks to take it in until it is a member, separated by commas; ignored by a node that belongs to a cluster
+    /// The cluster's nodes by their advertised addresses, separated by commas. A new node joins them; nodes that are all new and all on the same list form a cluster. Ignored by a node that has one
     #[arg(env = "KVORUM_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',', help_heading = NODE)]
     join: Vec<String> = None;
 

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -48,6 +49,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The longest one.
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
 
+/// The ways to a cluster for a node that has no list.
+const INIT: &str = "`kvorum init` (POST /init) makes a cluster of it, and `kvorum member add` adds it to one";
+
 /// This node's part in consensus.
 pub struct Consensus {
     pub(crate) node: Arc<LocalNode>,
@@ -61,6 +65,8 @@ pub struct Consensus {
     pub(crate) readiness: Readiness,
     pub(crate) backlog: Backlog,
     pub(crate) counters: Arc<ConsensusCounters>,
+    /// Why this node is not about to get a cluster, and what to do. It counts only while the node has none.
+    hindrance: Mutex<Option<String>>,
 }
 
 impl Consensus {
@@ -100,8 +106,34 @@ impl Consensus {
         };
         let readiness = Readiness::start(lookout, runtime);
         let backlog = Backlog::new(gate.refusals.clone(), config.limits.max_inflight_requests);
+        let has_list = config.etcd.is_some() || !config.network.join.is_empty();
+        let hindrance = Mutex::new((!has_list).then(|| INIT.to_owned()));
         let node = Arc::clone(node);
-        Arc::new(Self { node, view, proposer, forwarder, read_index, readiness, backlog, counters })
+        Arc::new(Self {
+            node,
+            view,
+            proposer,
+            forwarder,
+            read_index,
+            readiness,
+            backlog,
+            counters,
+            hindrance,
+        })
+    }
+
+    /// Notes why this node is not about to get a cluster, or that it is.
+    pub(crate) fn note_hindrance(&self, hindrance: Option<String>) {
+        *self.hindrance.lock() = hindrance;
+    }
+
+    /// Why this node has no cluster, and what to do; `None` if it has one or is about to get one.
+    pub(crate) fn why_no_cluster(&self) -> Option<String> {
+        let is_outside = self.view.borrow().leader.is_none()
+            && self.node.data.belonging().is_none()
+            && self.node.suffrage.claimed_by().is_none();
+        let hindrance = is_outside.then(|| self.hindrance.lock().clone())??;
+        Some(format!("node {} is not initialized: {hindrance}", self.node.id()))
     }
 
     pub(crate) fn view(&self) -> View {
@@ -182,6 +214,9 @@ impl Consensus {
             self.readiness.refuse_if_left_out()?;
             view.borrow_and_update();
             let has_leader = self.view.borrow().leader.is_some();
+            if !has_leader && let Some(reason) = self.why_no_cluster() {
+                return Err(Error::unavailable(reason).without_cluster(true));
+            }
             // An attempt that begins too late to be answered could only turn
             // "not carried out" into "unknown".
             if deadline.has_passed() {
@@ -305,10 +340,21 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_has_no_time_left_is_told_why_there_is_no_leader() {
-        let node = Node::start(NOWHERE, |_| {});
-        let hasty = node.anyone().within(Duration::ZERO);
-        let refused = node.run(hasty.write(Command::put("k", "v"))).unwrap_err().to_string();
-        assert!(refused.contains("POST /init"), "{refused}");
+    fn a_write_waits_for_a_cluster_only_if_one_is_coming_and_is_told_why_there_is_none() {
+        let refusal = |node: &Node, patience| {
+            let refused = node.run(node.anyone().within(patience).write(Command::put("k", "v"))).unwrap_err();
+            let Error::Unavailable { reason, has_no_cluster, .. } = refused else { panic!("{refused}") };
+            (reason, has_no_cluster)
+        };
+        let alone = Node::start(NOWHERE, |_| {});
+        assert_eq!(refusal(&alone, Duration::MAX), (format!("node 1 is not initialized: {INIT}"), true));
+
+        let listed = Node::start(NOWHERE, |config| config.network.join = vec!["kv2:1".to_owned()]);
+        assert_eq!(refusal(&listed, Duration::ZERO), ("node 1 is not initialized yet".to_owned(), false));
+        listed.replica.members.consensus.note_hindrance(Some("start kv2".to_owned()));
+        assert_eq!(
+            refusal(&listed, Duration::MAX),
+            ("node 1 is not initialized: start kv2".to_owned(), true)
+        );
     }
 }

@@ -66,7 +66,7 @@ impl Consensus {
     /// # Errors
     /// [`Error::Unavailable`] with the reason when it would not.
     pub async fn ready(&self) -> Result<(), Error> {
-        if let Some(reason) = self.node.soundness.trouble() {
+        if let Some(reason) = self.node.soundness.trouble().or_else(|| self.why_no_cluster()) {
             return Err(Error::unavailable(reason));
         }
         if let Some(reason) = self.readiness.now().await.trouble(self.node.id()) {
@@ -81,7 +81,7 @@ impl Consensus {
 
     /// Why the node is not ready, as far as it knows without asking anybody.
     pub(crate) fn trouble(&self) -> Option<String> {
-        self.node.soundness.trouble().or_else(|| self.readiness.trouble())
+        self.node.soundness.trouble().or_else(|| self.why_no_cluster()).or_else(|| self.readiness.trouble())
     }
 
     /// Whether the cluster has removed this node from its members, as far as the node knows.

@@ -69,9 +69,7 @@ pub(super) fn follow(
 /// Why `node`, which sees the cluster as `view`, knows no leader.
 pub(super) fn why_no_leader(view: &View, node: NodeId) -> String {
     if view.membership.log_id().is_none() && view.membership.nodes().next().is_none() {
-        return format!(
-            "node {node} is not initialized; initialize the cluster on one node (POST /init) or add this one to a cluster"
-        );
+        return format!("node {node} is not initialized yet");
     }
     match view.state {
         ServerState::Candidate => "no leader: an election is going on".to_owned(),

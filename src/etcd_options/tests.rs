@@ -70,7 +70,7 @@ fn without_options_it_is_a_member_alone_on_the_ports_of_etcd() {
     assert_eq!(clients, [(&ListenAddr::Port("127.0.0.1:2379".to_owned()), false)]);
     assert_eq!((node.card.name.as_str(), node.serves_http), ("default", false));
     let plan = node.plan.as_ref().unwrap();
-    assert_eq!((plan.founder(), plan.members.len()), (Some(config.id), 1));
+    assert_eq!(plan.members.keys().collect::<Vec<_>>(), [&config.id]);
 }
 
 /// The flags that kubeadm gives to the etcd of a second control plane.

@@ -212,10 +212,10 @@ impl Members {
             }
             ManageRequest::Replication => return Ok(self.replication()),
             ManageRequest::SeekVote { seeks } => self.seek_vote(seeks)?,
-            ManageRequest::Fingerprint { .. } | ManageRequest::SendState { .. } => {
-                return Err(Error::Invalid(
-                    "this call is about a node's data, and no change of the members".to_owned(),
-                ));
+            ManageRequest::Fingerprint { .. }
+            | ManageRequest::SendState { .. }
+            | ManageRequest::Init { .. } => {
+                return Err(Error::Invalid("this call is no change of a cluster's members".to_owned()));
             }
         }
         Ok(ManageResponse::Done)

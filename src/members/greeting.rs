@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::Members;
+use crate::config::JoinAs;
 use crate::error::Error;
 use crate::openraft_network::transport::{ANY_NODE, CallError, GREETING, GREETING_PATIENCE, Purpose};
 use crate::openraft_network::{JoinError, Transport};
@@ -81,6 +82,13 @@ pub struct Introduction {
     /// True if it was let into a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_invited: bool,
+    /// The address at which it would be a voter of a new cluster; absent if it has a log, or is to be a
+    /// learner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub founds_at: Option<String>,
+    /// True if it has begun to form a cluster that has no log yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_begun: bool,
 }
 
 /// A node's account of how much of its cluster's data it has, by which another one knows whether it may go.
@@ -115,9 +123,15 @@ impl Members {
                 Error::Conflict { code, message: error.to_string() }
             })?;
         }
+        self.introduction(knows_secret).await
+    }
+
+    /// Says who this node is.
+    pub(super) async fn introduction(&self, knows_secret: bool) -> Result<Introduction, Error> {
         let initialized = self.node.is_initialized().await?;
         let belonging = self.node.data.belonging();
-        let plan = self.node.config.etcd.as_ref().and_then(|etcd| etcd.plan.as_ref());
+        let network = &self.node.config.network;
+        let would_vote = network.join_as == JoinAs::Voter || network.join.is_empty();
         Ok(Introduction {
             node_id: self.node.id(),
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
@@ -132,10 +146,12 @@ impl Members {
             roster: belonging
                 .filter(|_| knows_secret || !self.node.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.consensus.view().membership)),
-            plan: plan.map(|plan| plan.key.clone()),
+            plan: self.node.config.plan_key(),
             is_missed: self.node.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
+            founds_at: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
+            has_begun: !initialized && belonging.is_some_and(|it| !it.adopted),
         })
     }
 

@@ -31,17 +31,6 @@ pub struct Application {
 /// Why a node was not taken in. Each message says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotTakenIn {
-    /// It has asked itself.
-    #[error("{0} is this node's own address; name a member of a cluster")]
-    OwnAddress(String),
-    /// The node that it asked is outside too.
-    #[error("node {id} at {addr} belongs to no cluster yet; form one there with `kvorum init`, once")]
-    NoCluster {
-        /// The node that was asked.
-        id: NodeId,
-        /// Its address.
-        addr: String,
-    },
     /// The cluster asks who calls, and a new node has nothing to show.
     #[error(
         "the cluster of node {id} at {addr} asks its callers who they are, and has no secret by which a new node is known: start all nodes with the same --cluster-secret-file, or add this one as a user with the role root, by `kvorum member add {mine} {my_addr} --promote`"
@@ -75,13 +64,7 @@ impl Members {
     pub async fn apply_at(&self, addr: &str, votes: bool) -> Result<(), NotTakenIn> {
         let refused = |reason: String| NotTakenIn::Refused { addr: addr.to_owned(), reason };
         let known = self.probe(ANY_NODE, addr).await.map_err(|error| refused(words_of(&error)))?;
-        if known.run == self.node.suffrage.run() {
-            return Err(NotTakenIn::OwnAddress(addr.to_owned()));
-        }
         let id = known.node_id;
-        if known.cluster_id.is_none() {
-            return Err(NotTakenIn::NoCluster { id, addr: addr.to_owned() });
-        }
         let (mine, my_addr) = (self.node.id(), self.node.addrs.advertise.clone());
         let application = Application { id: mine, addr: my_addr.clone(), votes };
         let asking = self.node.transport.ask(Purpose::Forward, id, addr, JOIN, &application, PATIENCE);

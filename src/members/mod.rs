@@ -6,12 +6,12 @@
 //! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
 //! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
 //! 3. `changes`: a change as a whole, wherever it is asked for.
-//! 4. `founding`, `join_request`, `promotion`, `cards`, `certificate`, `feature_level` and `list`: the users
-//!    of all that.
+//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `certificate`, `feature_level` and `list`:
+//!    the users of all that.
 
 pub(crate) mod calls;
+pub(crate) mod census;
 pub mod changes;
-pub(crate) mod founding;
 pub mod greeting;
 pub(crate) mod join_request;
 pub mod list;
@@ -23,6 +23,7 @@ mod cards;
 mod certificate;
 mod client_addrs;
 mod feature_level;
+mod founding;
 mod invitation;
 mod joint_consensus;
 mod leader_transfer;

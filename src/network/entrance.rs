@@ -8,7 +8,6 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use actix_http::body::BoxBody;
 use actix_http::{ConnectionType, Request, Response};
@@ -167,7 +166,7 @@ fn answer(allowed: Allowed) -> Response<BoxBody> {
 fn refuse_connection(connection: &Connection) -> Response<BoxBody> {
     connection.link.refuse();
     let reason = "this node has as many connections as it may open; nothing was done".to_owned();
-    let refusal = Failure::Service(Error::Unavailable { reason, retry_after: Duration::from_secs(1) });
+    let refusal = Failure::Service(Error::unavailable(reason));
     let mut response = Response::from(refusal.error_response());
     response.head_mut().set_connection_type(ConnectionType::Close);
     response

@@ -307,6 +307,7 @@ fn service_details(error: &Error) -> Value {
         Error::DeletionTooLarge { max_keys, max_bytes } | Error::ScanTooLarge { max_keys, max_bytes } => {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
+        Error::Unavailable { has_no_cluster: true, .. } => json!({ "no_cluster": true }),
         Error::Overloaded { bound, .. } => json!({ "bound": bound.name() }),
         Error::AnswerTooLarge { limit } => json!({ "limit": limit }),
         Error::AnswerLost { revision, reason: _ } => json!({ "revision": revision }),
@@ -446,7 +447,12 @@ mod tests {
                 "not_leader",
                 json!({"leader_id": null, "leader_addr": null}),
             ),
-            (Error::Unavailable { reason: text(), retry_after: wait }, 503, "unavailable", nothing()),
+            (
+                Error::Unavailable { reason: text(), retry_after: wait, has_no_cluster: false },
+                503,
+                "unavailable",
+                nothing(),
+            ),
             (Error::overloaded(1, Bound::Memory), 429, "overloaded", json!({"bound": "memory"})),
             (Error::overloaded(1, Bound::User), 429, "user_overloaded", json!({"bound": "user"})),
             (Error::ReadTimeout(wait), 504, "timeout", nothing()),
@@ -483,7 +489,11 @@ mod tests {
         let wait = Duration::from_secs(2);
         for (error, status, retry_after, why) in [
             (
-                Error::Unavailable { reason: "no leader".to_owned(), retry_after: wait },
+                Error::Unavailable {
+                    reason: "no leader".to_owned(),
+                    retry_after: wait,
+                    has_no_cluster: false,
+                },
                 503,
                 Some("2"),
                 "no leader",
@@ -510,7 +520,11 @@ mod tests {
 
     #[test]
     fn retry_after_is_in_whole_seconds_rounded_up() {
-        let error = Error::Unavailable { reason: String::new(), retry_after: Duration::from_millis(1500) };
+        let error = Error::Unavailable {
+            reason: String::new(),
+            retry_after: Duration::from_millis(1500),
+            has_no_cluster: false,
+        };
         let response = Failure::from(error).error_response();
         assert_eq!(response.headers().get(header::RETRY_AFTER).unwrap(), "2");
     }

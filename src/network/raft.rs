@@ -151,7 +151,7 @@ impl<'a> Body<'a> {
         self.counted += piece.len();
         if before + piece.len() > MAX_BODIES_BYTES {
             let reason = "too many messages from peers are being read".to_owned();
-            return Err(Error::Unavailable { reason, retry_after: Duration::from_secs(1) });
+            return Err(Error::unavailable(reason));
         }
         self.bytes.extend_from_slice(piece);
         Ok(())

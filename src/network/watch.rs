@@ -316,18 +316,13 @@ fn last_words(error: Error) -> Bytes {
 }
 
 fn stopping() -> Error {
-    Error::Unavailable {
-        reason: "the node is stopping; watch at another node".to_owned(),
-        retry_after: Duration::from_secs(1),
-    }
+    Error::unavailable("the node is stopping; watch at another node")
 }
 
 fn leaderless() -> Error {
-    Error::Unavailable {
-        reason: "this node has had no leader for some time, and may miss changes; watch at another node"
-            .to_owned(),
-        retry_after: Duration::from_secs(1),
-    }
+    Error::unavailable(
+        "this node has had no leader for some time, and may miss changes; watch at another node",
+    )
 }
 
 /// The keys that the query names; all of them if it names none.

@@ -5,7 +5,6 @@
 //! log, many in one request. Management calls are rare and travel as JSON.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -244,6 +243,11 @@ pub enum ManageRequest {
         /// Index of the last entry that its log has purged, and that the state must have.
         past: u64,
     },
+    /// Form a new cluster, as a person has told the node that calls. It is for the one with the lowest id.
+    Init {
+        /// The first voters; those of its list if there are none.
+        members: Vec<(NodeId, String)>,
+    },
 }
 
 /// A member's account of its data, by which copies are compared.
@@ -395,7 +399,7 @@ impl ManageError {
                 Error::Conflict { code, message }
             }
             Self::NotLeader { node, leader } => Error::NotLeader { node, leader },
-            Self::Unavailable(reason) => Error::Unavailable { reason, retry_after: Duration::from_secs(1) },
+            Self::Unavailable(reason) => Error::unavailable(reason),
             Self::StillRunning(message) => Error::StillRunning(message),
             Self::CatchUp { message, matched_index, last_log_index } => {
                 Error::CatchUp { message, matched_index, last_log_index }

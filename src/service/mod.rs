@@ -40,7 +40,6 @@ use crate::leases::Leases;
 pub use crate::leases::renewals::LeaseRenewed;
 use crate::local::LocalNode;
 use crate::members::Members;
-pub use crate::members::founding::Gathering;
 pub use crate::members::join_request::{Application, NotTakenIn};
 pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};

@@ -159,6 +159,8 @@ impl Service {
             Ok(ManageResponse::Fingerprint(self.upkeep.integrity.fingerprint(at).await))
         } else if let ManageRequest::SendState { to, past } = request {
             self.upkeep.integrity.send_state(to, past).await.map(|()| ManageResponse::Done)
+        } else if let ManageRequest::Init { members } = request {
+            self.members.init(members).await.map(|()| ManageResponse::Done)
         } else {
             self.members.manage_here(request, self.node.patience()).await
         };

@@ -30,6 +30,8 @@ mod failover;
 #[cfg(test)]
 mod folder;
 #[cfg(test)]
+mod forming;
+#[cfg(test)]
 mod full_disk;
 #[cfg(test)]
 mod hazards;

@@ -16,7 +16,12 @@ use crate::support::eventually;
 use crate::tls::Certificates;
 
 /// Waits until these vote and no others, as node `from` tells those who send `headers`.
-async fn until_voters(cluster: &TestCluster, from: NodeId, headers: &[(&str, &str)], wanted: &[NodeId]) {
+pub(crate) async fn until_voters(
+    cluster: &TestCluster,
+    from: NodeId,
+    headers: &[(&str, &str)],
+    wanted: &[NodeId],
+) {
     eventually("the voters are those that are to be", async || {
         let answer = cluster.http.call("GET", cluster.addr(from), "/v1/members", headers, "").await.ok();
         let members: ClusterStatus = serde_json::from_value(answer.json()).unwrap();
@@ -28,7 +33,7 @@ async fn until_voters(cluster: &TestCluster, from: NodeId, headers: &[(&str, &st
 }
 
 /// Waits until a node's log says something.
-async fn until_logged(cluster: &TestCluster, id: NodeId, words: &str) {
+pub(crate) async fn until_logged(cluster: &TestCluster, id: NodeId, words: &str) {
     eventually("the node says so", async || {
         let log = cluster.nodes[&id].log();
         if log.contains(words) { Ok(()) } else { Err(format!("nothing of {words:?}")) }

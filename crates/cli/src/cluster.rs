@@ -2,9 +2,11 @@
 
 mod replace;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use futures_util::future::join_all;
 use kvorum_client::{Client, Error, Member, MemberRole};
 use serde_json::json;
 
@@ -47,10 +49,13 @@ A snapshot is built on every node named by --endpoints, one after the other. Nod
 do this by themselves; the command is for doing it now."
 );
 pub(crate) const INIT_HELP: &str = help!(
-    "  kvorum init                                     a cluster of the node at 127.0.0.1:21001 alone
+    "  kvorum init                                     at the node 127.0.0.1:21001
+  kvorum init --endpoints 10.0.0.1:21001,10.0.0.2:21001,10.0.0.3:21001
   kvorum init 1=10.0.0.1:21001 2=10.0.0.2:21001 3=10.0.0.3:21001 --endpoints 10.0.0.1:21001
 
-Run it once, for one node. All nodes that are named must be running and fresh."
+Nodes that are all started with the same --join list form a cluster by themselves. This
+command is for nodes without a list, and for saying that a cluster is new although some of
+the list are missing. Most of the list must be up; the others join when they start."
 );
 
 /// The subcommands of `member`.
@@ -142,7 +147,7 @@ pub struct SnapshotArgs {
 /// Arguments of `init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The first voters; the node of --endpoints alone unless given
+    /// The first voters; unless given, the nodes of --endpoints, or of the --join list of that one
     #[arg(value_name = "ID=HOST:PORT", value_parser = parse_voter)]
     voters: Vec<(u64, String)>,
     #[command(flatten)]
@@ -325,18 +330,48 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
     exit.map_or(Ok(()), |exit| Err(Failure::Quiet(exit)))
 }
 
+/// The endpoint that is told to form a cluster, and its voters: those that were `given`, or else all of
+/// several endpoints.
+async fn first_voters(
+    client: &Client,
+    given: Vec<(u64, String)>,
+) -> Result<(String, Vec<(u64, String)>), Failure> {
+    let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
+    if let [only] = &endpoints[..] {
+        return Ok((only.clone(), given));
+    }
+    let asked = endpoints.iter().map(|endpoint| async move { client.only(endpoint)?.status().await });
+    let (mut nodes, mut silent) = (BTreeMap::new(), None);
+    for (endpoint, answer) in endpoints.iter().zip(join_all(asked).await) {
+        match answer {
+            Ok(status) => drop(nodes.insert(status.node_id, (endpoint, status.addr))),
+            Err(error) => silent = silent.or(Some(Failure::from(error))),
+        }
+    }
+    let is_wanted = |id: &u64| given.is_empty() || given.iter().any(|(voter, _)| voter == id);
+    let first = nodes.iter().find(|(id, _)| is_wanted(id)).map(|(_, (endpoint, _))| (*endpoint).clone());
+    match (first, silent) {
+        (None, silent) => {
+            Err(silent.unwrap_or_else(|| Failure::usage("none of --endpoints is among the voters")))
+        }
+        (Some(first), _) if !given.is_empty() => Ok((first, given)),
+        (Some(first), None) => Ok((first, nodes.into_iter().map(|(id, (_, addr))| (id, addr)).collect())),
+        (Some(first), Some(silent)) => {
+            Err(silent.hint(format!("start it; or begin without it, by `kvorum init --endpoints {first}`")))
+        }
+    }
+}
+
 pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let mut endpoints = client.endpoints();
-    let (Some(endpoint), None) = (endpoints.next(), endpoints.next()) else {
-        let message = "a cluster is formed by one node; name exactly that one with --endpoints";
-        return Err(Failure::usage(message));
-    };
-    client.init(&args.voters).await?;
-    let voters = args.voters.len().max(1);
-    let text = format!("a cluster of {voters} {} is formed", if voters == 1 { "voter" } else { "voters" });
+    let (endpoint, voters) = first_voters(&client, args.voters).await?;
+    let client = client.only(&endpoint)?;
+    client.init(&voters).await?;
     // The cluster is there, whether or not it tells more.
     let members = client.members().await.map(|told| told.members).unwrap_or_default();
+    let voters =
+        members.iter().filter(|member| member.role == MemberRole::Voter).count().max(voters.len()).max(1);
+    let text = format!("a cluster of {voters} {} is formed", if voters == 1 { "voter" } else { "voters" });
     let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
     io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))?;
     io.out.flush()?;

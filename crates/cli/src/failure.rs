@@ -230,6 +230,8 @@ fn hint_for(error: &Error) -> Option<&'static str> {
     Some(match error {
         Error::InvalidInput(_) => return None,
         Error::ConditionFailed { .. } => "read the key again and decide by its current revision",
+        // The node has named the command that helps.
+        Error::Unavailable { message } if message.contains("`kvorum ") => return None,
         Error::Unavailable { .. } => {
             "see `kvorum status`; a majority of the members must be running, and one of them be asked"
         }

@@ -189,6 +189,9 @@ pub(crate) enum Attempt<T> {
     Lost { error: Error, retry_after: Option<Duration> },
 }
 
+/// The wait that a node stands for which has no cluster: no moment brings it one.
+const NEVER: Duration = Duration::MAX;
+
 /// The traces that the attempts of one call have left behind.
 #[derive(Default)]
 struct Trail {
@@ -204,12 +207,16 @@ struct Trail {
     damaged: usize,
     /// How many nodes of this round belong to another cluster.
     foreign: usize,
+    /// How many nodes of this round have no cluster and are not about to get one.
+    outside: usize,
     /// An earlier attempt of a write was lost.
     doubt: Option<String>,
 }
 
 impl Trail {
     fn note(&mut self, error: Error, retry_after: Option<Duration>) {
+        self.outside += usize::from(retry_after == Some(NEVER));
+        let retry_after = retry_after.filter(|wait| *wait != NEVER);
         self.damaged += usize::from(error.code() == DAMAGED);
         self.foreign += usize::from(error.code() == WRONG_CLUSTER);
         if let Error::Transport { message, tls } = error {
@@ -282,7 +289,7 @@ impl Client {
         loop {
             trail.unreachable.clear();
             trail.faults.clear();
-            (trail.damaged, trail.foreign) = (0, 0);
+            (trail.damaged, trail.foreign, trail.outside) = (0, 0, 0);
             trail.wait = None;
             let first = self.preferred.load(Ordering::Relaxed);
             for turn in 0..count {
@@ -323,7 +330,7 @@ impl Client {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let too_late = wait + call.effect.worth_trying() >= remaining;
             // No other moment brings back what is damaged, but other nodes may have it.
-            if trail.damaged == count {
+            if trail.damaged == count || trail.outside == count {
                 return Err(trail.error());
             }
             if trail.foreign == count {
@@ -331,7 +338,8 @@ impl Client {
                 self.allegiance.forget();
                 self.choose_cluster().await?;
             }
-            let nobody_there = trail.unreachable.len() + trail.damaged + trail.foreign == count;
+            let nobody_there =
+                trail.unreachable.len() + trail.damaged + trail.foreign + trail.outside == count;
             // Waiting helps against nodes that start, and not against wrong certificates.
             let lasting = trail.faults.iter().filter(|fault| fault.lasts()).count();
             let is_hopeless = lasting == count && self.patience < Duration::MAX;
@@ -554,6 +562,8 @@ fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Dur
             Attempt::Refused { error: parts.refusal(status), retry_after }
         }
         "not_leader" | "unavailable" | "overloaded" | "user_overloaded" => {
+            let retry_after =
+                if parts.details.contains_key("no_cluster") { Some(NEVER) } else { retry_after };
             Attempt::Refused { error: Error::Unavailable { message }, retry_after }
         }
         "condition_failed" => Attempt::Final(Error::ConditionFailed {

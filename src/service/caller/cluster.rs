@@ -35,7 +35,7 @@ impl Caller {
         self.ask_for_work(Request::Manage).await
     }
 
-    /// Makes the node that is asked, or the given ones together, a new cluster.
+    /// Makes a new cluster of the given nodes, or else of the node that is asked and those of its list.
     ///
     /// # Errors
     /// [`Error::Conflict`] when this node already belongs to a cluster,

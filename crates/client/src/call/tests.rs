@@ -144,6 +144,19 @@ async fn the_words_of_a_node_outlast_the_silence_of_a_shorter_attempt() {
 }
 
 #[tokio::test]
+async fn nodes_without_a_cluster_are_waited_for_only_while_another_one_may_serve() {
+    let body = r#"{"error":{"code":"unavailable","message":"no cluster","details":{"no_cluster":true}}}"#;
+    let outside = || Step::reply(503, body).with("retry-after", "1");
+    let lone = Scripted::steps([outside(), value()]).await;
+    let outcome = client(&[lone.addr()], LONG).get("k", GetOptions::default()).await;
+    assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
+
+    let empty = Scripted::steps([outside(), outside()]).await;
+    let member = Scripted::steps([Step::error(503, "unavailable"), value()]).await;
+    client(&[empty.addr(), member.addr()], LONG).get("k", GetOptions::default()).await.unwrap();
+}
+
+#[tokio::test]
 async fn retry_after_is_waited_for_within_the_limit_and_not_beyond() {
     let busy = || Step::error(429, "overloaded").with("retry-after", "1");
     let node = Scripted::steps([busy(), value()]).await;
