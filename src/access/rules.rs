@@ -184,6 +184,11 @@ impl Rules {
         self.enabled
     }
 
+    /// Whether authentication is off and has never been on.
+    pub fn was_never_enabled(&self) -> bool {
+        !self.enabled && self.logins_since == 0
+    }
+
     /// How often the rules were changed.
     pub fn revision(&self) -> u64 {
         self.revision

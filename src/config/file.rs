@@ -16,14 +16,15 @@ const TABLES: [&str; 1] = ["backup"];
 /// The byte at which the file is wrong, and why.
 type Fault = (usize, String);
 
-/// Reads the options that are set in the file `path`.
+/// Reads the options that are set in the file `path`. A secret or certificate that it names by a relative path
+/// lies beside it, so that a node's folder works wherever it is copied.
 pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
     let text = fs::read_to_string(path).map_err(|source| ConfigError::Unreadable {
         option: "config",
         path: path.to_owned(),
         source,
     })?;
-    parse(&text).map_err(|(start, message)| {
+    let mut options = parse(&text).map_err(|(start, message)| {
         let line = 1 + text.get(..start).unwrap_or_default().matches('\n').count();
         // The list of all options would bury the key that is wrong.
         let reason = match message.split_once(", expected one of") {
@@ -35,7 +36,22 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
             },
         };
         ConfigError::File { path: path.to_owned(), line, reason }
-    })
+    })?;
+    for file in [
+        &mut options.cluster_secret_file,
+        &mut options.cert_file,
+        &mut options.key_file,
+        &mut options.trusted_ca_file,
+        &mut options.client_crl_file,
+        &mut options.peer_cert_file,
+        &mut options.peer_key_file,
+        &mut options.peer_trusted_ca_file,
+        &mut options.peer_client_crl_file,
+        &mut options.peer_crl_file,
+    ] {
+        *file = file.take().map(|file| path.with_file_name("").join(file));
+    }
+    Ok(options)
 }
 
 fn parse(text: &str) -> Result<Options, Fault> {

@@ -123,6 +123,10 @@ options! {
     #[arg(env = "KVORUM_CLUSTER_SECRET_OPTIONAL", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     cluster_secret_optional: bool = Some(false);
 
+    /// Bcrypt hash of the password with which root is made in a cluster that has never had authentication on. The node serves no stranger until it is on
+    #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
+    initial_root_password_hash: Secret = None;
+
     /// Time to finish running requests and hand over leadership when stopped (default 8000)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]
     shutdown_timeout_ms: u64 = Some(8_000);

@@ -17,6 +17,8 @@ pub struct SecurityConfig {
     pub cluster_secret: Option<Secret>,
     /// Whether nodes that have no secret yet are members too.
     pub cluster_secret_optional: bool,
+    /// The bcrypt hash of the password with which `root` is made, if the cluster is to begin with users.
+    pub initial_root_password_hash: Option<Secret>,
     /// The certificates of its links.
     pub tls: Tls,
     /// The kind of tokens, with its options; known to be valid.
@@ -39,6 +41,11 @@ impl SecurityConfig {
         Ok(Self {
             cluster_secret,
             cluster_secret_optional,
+            initial_root_password_hash: options
+                .initial_root_password_hash
+                .clone()
+                .map(password_hash)
+                .transpose()?,
             tls,
             auth_token: named!(options.auth_token).parsing(Jwt::of_options)?,
             auth_token_ttl: Duration::from_secs(named!(options.auth_token_ttl).within(1..=30 * 24 * 3_600)?),
@@ -82,6 +89,19 @@ fn cluster_secret(options: &Options) -> Result<Option<Secret>, ConfigError> {
             "cluster_secret is set too; set one of the two",
         )),
     }
+}
+
+/// Refuses what no password would fit, for nobody could ever log in then.
+fn password_hash(hash: Secret) -> Result<Secret, ConfigError> {
+    if hash.expose().parse::<bcrypt::HashParts>().is_ok() {
+        return Ok(hash);
+    }
+    let bound = "must be a password's hash as bcrypt writes it, such as $2b$10$…; `kvorum setup` makes one";
+    Err(ConfigError::value(
+        "initial_root_password_hash",
+        format!("{} bytes long", hash.expose().len()),
+        bound,
+    ))
 }
 
 fn read_secret(path: PathBuf) -> Result<Secret, ConfigError> {

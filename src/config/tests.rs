@@ -47,6 +47,24 @@ fn file(text: &str) -> (tempfile::TempDir, String) {
     (dir, path)
 }
 
+#[test]
+fn secrets_and_certificates_that_a_file_names_lie_beside_it() {
+    let (dir, path) =
+        file("cluster_secret_file = 'secret'\ncert_file = 'node.crt'\nkey_file = '/keys/node.key'");
+    fs::write(dir.path().join("secret"), "correct-horse-battery-staple").expect("a file is written");
+    let security = load(&["--config", &path]).expect("valid").security;
+    assert_eq!(security.secret(), Some("correct-horse-battery-staple"));
+    let files =
+        TlsIdentity::Files { cert_file: dir.path().join("node.crt"), key_file: "/keys/node.key".into() };
+    assert_eq!(security.tls.clients.identity, files);
+}
+
+#[test]
+fn a_password_in_place_of_its_hash_is_refused_and_not_shown() {
+    let message = refusal(&["--initial-root-password-hash", "hunter2"]);
+    assert!(message.contains("as bcrypt writes it") && !message.contains("hunter2"), "{message}");
+}
+
 /// The keys of the file, as its parser names them when it meets an unknown one.
 fn file_keys() -> BTreeSet<String> {
     let error = toml::from_str::<Options>("no_such_option = 1").expect_err("the key is unknown");

@@ -72,6 +72,9 @@ impl Consensus {
         if let Some(reason) = self.readiness.now().await.trouble(self.node.id()) {
             return Err(Error::unavailable(reason));
         }
+        if self.node.awaits_root() {
+            return Err(Error::unavailable("authentication is being enabled, which takes all first members"));
+        }
         // A majority that was there a moment ago may be gone.
         let reading = self.wait_for(Consistency::Linearizable, Deadline::after(PATIENCE));
         reading

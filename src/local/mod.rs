@@ -110,6 +110,11 @@ impl LocalNode {
         self.store.has_member(self.id())
     }
 
+    /// True while the cluster is to begin with authentication on, and this node has not applied that yet.
+    pub(crate) fn awaits_root(&self) -> bool {
+        self.config.security.initial_root_password_hash.is_some() && self.store.rules().was_never_enabled()
+    }
+
     /// True if this node's Raft log or state holds anything, as that of each member does.
     ///
     /// # Errors

@@ -489,6 +489,11 @@ impl Caller {
         if self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
             return Ok(());
         }
+        // By these rules, and not by those of a moment later.
+        if self.service.node.config.security.initial_root_password_hash.is_some() && rules.was_never_enabled()
+        {
+            return Err(no_leader());
+        }
         let has_secret = self.service.node.secret().is_some();
         if has_secret && matches!(request, Request::Manage | Request::BackUp) {
             return Err(Error::Unauthorized(
@@ -624,6 +629,9 @@ impl Caller {
 
     /// The same, with a time until which it must be known who asks.
     pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
+        if self.service.node.awaits_root() && !self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
+            Box::pin(self.service.await_root(deadline)).await?;
+        }
         loop {
             // Before the caller proves who it is: while authentication is off, nobody has to.
             let was_on = self.service.node.store.rules().is_enabled();

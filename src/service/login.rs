@@ -32,6 +32,7 @@ impl Service {
         password: &str,
         from: Option<SocketAddr>,
     ) -> Result<String, Error> {
+        self.await_root(self.node.deadline()).await?;
         let mut tries = 0;
         loop {
             tries += 1;

@@ -16,6 +16,7 @@ pub mod writes;
 
 mod check;
 mod credentials;
+mod first_root;
 mod login;
 mod logins;
 mod openings;
@@ -90,6 +91,11 @@ impl Service {
         let backups = Backups::start(&members, gate.refusals.clone());
         let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
         let stats = Stats::new();
-        Arc::new(Self { node, consensus, members, leases, backups, upkeep, watch, logins, gate, stats })
+        let service =
+            Arc::new(Self { node, consensus, members, leases, backups, upkeep, watch, logins, gate, stats });
+        if service.node.awaits_root() {
+            service.node.runtime.spawn(first_root::run(Arc::downgrade(&service)));
+        }
+        service
     }
 }

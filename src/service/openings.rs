@@ -124,7 +124,7 @@ impl Service {
         if nodes.is_empty() {
             nodes.push((self.node.id(), &self.node.addrs.advertise));
         }
-        reach.openings(&self.node.config, self.node.store.rules().is_enabled(), &nodes)
+        reach.openings(&self.node.config, self.asks_callers(), &nodes)
     }
 }
 

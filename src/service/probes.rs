@@ -119,7 +119,7 @@ impl Service {
 
     /// Whether callers are asked who they are, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
-        self.node.store.rules().is_enabled()
+        self.node.awaits_root() || self.node.store.rules().is_enabled()
     }
 
     /// Waits until this node knows whether callers are asked who they are.
