@@ -64,6 +64,8 @@ mod restore;
 #[cfg(test)]
 mod secret;
 #[cfg(test)]
+mod setup;
+#[cfg(test)]
 mod single;
 #[cfg(test)]
 mod supervised;

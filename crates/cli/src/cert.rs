@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use crate::args::{Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, or_dash};
-use store::{AUTHORITY, cannot, failure};
-pub(crate) use store::{Owner, Signed, Store};
+use store::{AUTHORITY, failure};
+pub(crate) use store::{Owner, Signed, Store, cannot};
 
 /// The code of failures with certificates.
 const FAILED: &str = "certificate";
@@ -42,7 +42,8 @@ pub(crate) const HELP: &str = help!(
 The first call makes an authority, which signs everything else: give its certificate
 ca.crt to all, and keep its key ca.key to yourself. A node is known by its name, the
 hosts and addresses behind it, and as localhost. Where authentication is enabled, a
-client may act as the user of its name: see --client-cert-auth of `kvorum serve`."
+client may act as the user of its name: see --client-cert-auth of `kvorum serve`.
+For a new cluster, `kvorum setup` makes certificates and all the rest in one go."
 );
 const SHOW_HELP: &str = help!(
     "  kvorum cert show certs/*.crt
@@ -101,7 +102,7 @@ enum CertAction {
 struct MakeArgs {
     /// A node that gets a certificate, and further names and addresses under which it is reached;
     /// repeat it for each
-    #[arg(long = "node", value_name = "NAME[=HOST,…]", value_parser = parse_node)]
+    #[arg(long = "node", value_name = "NAME[=HOST,…]", value_parser = parse_owner)]
     nodes: Vec<Owner>,
     /// A client that gets one; repeat it for each [default: `client`, when the authority is made]
     #[arg(long = "client", value_name = "NAME", value_parser = parse_client)]
@@ -129,7 +130,7 @@ impl CertArgs {
 }
 
 /// Reads `kv1=10.0.0.1,kv1.example.org`.
-fn parse_node(text: &str) -> Result<Owner, String> {
+pub(crate) fn parse_owner(text: &str) -> Result<Owner, String> {
     let (name, hosts) = text.split_once('=').unwrap_or((text, ""));
     let name = parse_name(name)?;
     if name == ROOT {
@@ -165,7 +166,7 @@ fn parse_name(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-fn is_host(text: &str) -> bool {
+pub(crate) fn is_host(text: &str) -> bool {
     let is_label = |label: &str| {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || [b'-', b'_'].contains(&byte);
         !label.is_empty() && label.len() < 64 && label.bytes().all(is_plain) && !label.starts_with('-')
@@ -249,6 +250,14 @@ fn next_steps(store: &Store, signed: &[Signed], io: &mut Io<'_>) -> Result<(), F
     }
     if let Some(client) = of(Role::Client).next() {
         io.line(&format!("\nClients speak to them with:\n\n{}", exports(&authority, client)))?;
+        let (certificate, key) = (client.certificate.display(), client.key.display());
+        io.line(&format!(
+            "\nFor the console, a browser has to trust {}. Where nodes have --trusted-ca-file, it also\n\
+             needs a client's certificate, which it imports from this file:\n\n  \
+             openssl pkcs12 -export -in {certificate} -inkey {key} -out {}",
+            authority.display(),
+            client.certificate.with_extension("p12").display()
+        ))?;
     }
     Ok(())
 }

@@ -31,6 +31,7 @@ pub mod past;
 mod quota;
 mod role;
 mod scan;
+mod setup;
 mod signals;
 mod status;
 mod terminal;
@@ -64,6 +65,7 @@ use past::{DiffArgs, HistoryArgs, PutBackArgs};
 use quota::QuotaAction;
 use role::RoleAction;
 use scan::ScanArgs;
+use setup::SetupArgs;
 use status::StatusArgs;
 use txn::TxnArgs;
 use user::UserAction;
@@ -159,6 +161,9 @@ pub enum Command {
     /// Build a snapshot on nodes and drop their logs behind it
     #[command(after_help = cluster::SNAPSHOT_HELP)]
     Snapshot(Box<SnapshotArgs>),
+    /// Write a folder for each node of a new cluster, with TLS, a secret and users on
+    #[command(after_help = setup::HELP)]
+    Setup(Box<SetupArgs>),
     /// Form a cluster of fresh nodes
     #[command(after_help = cluster::INIT_HELP)]
     Init(Box<InitArgs>),
@@ -217,6 +222,7 @@ impl Command {
             Self::Snapshot(args) => &args.client,
             Self::Init(args) => &args.client,
             Self::Cert(args) => return (None, args.format()),
+            Self::Setup(args) => return (None, args.output.form),
             Self::Migrate(args) => return (None, args.output.form),
             Self::Local(_) | Self::Completions(_) | Self::Man(_) => return (None, Format::Text),
         };
@@ -292,6 +298,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Role(action) => role::role(*action, io).await,
         Command::Cert(args) => cert::cert(*args, io),
         Command::Snapshot(args) => cluster::snapshot(*args, io).await,
+        Command::Setup(args) => setup::setup(*args, io),
         Command::Init(args) => cluster::init(*args, io).await,
         Command::Completions(args) => completions(&args, root(), io),
         Command::Man(args) => man::man(&args, root()),

@@ -43,7 +43,7 @@ pub(crate) struct Store {
     folder: PathBuf,
     authority: Authority,
     /// True until it is written.
-    pub(super) is_new: bool,
+    pub(crate) is_new: bool,
     /// The whole days for which the authority is valid.
     pub(super) days: i64,
 }
@@ -105,18 +105,30 @@ impl Store {
             let message = format!("{} is there already; nothing was written", there.display());
             return Err(failure(message).hint("replace it with --overwrite, or choose another name"));
         }
+        let made = owners.into_iter().map(|owner| Ok((self.issue(&owner, days)?, owner)));
+        let made = made.collect::<Result<Vec<_>, Failure>>()?;
+        self.save()?;
+        let signed = made.into_iter().map(|((certified, days), owner)| {
+            let (certificate, key) = self.keep(&owner.name, &certified)?;
+            Ok(Signed { owner, certificate, key, days })
+        });
+        signed.collect()
+    }
+
+    /// Makes a key and its certificate, and writes nothing. Also gives the days for which that is valid.
+    pub(crate) fn issue(&self, owner: &Owner, days: u32) -> Result<(Certified, i64), Failure> {
         let days = i64::from(days).min(self.days);
-        let mut made = Vec::with_capacity(owners.len());
-        for owner in owners {
-            let subject = Subject {
-                name: &owner.name,
-                hosts: &owner.hosts,
-                days: u32::try_from(days).unwrap_or(AUTHORITY_DAYS),
-                ..Subject::default()
-            };
-            let certified = self.authority.issue(&subject, owner.role).map_err(|error| unusable(&error))?;
-            made.push((owner, certified));
-        }
+        let subject = Subject {
+            name: &owner.name,
+            hosts: &owner.hosts,
+            days: u32::try_from(days).unwrap_or(AUTHORITY_DAYS),
+            ..Subject::default()
+        };
+        Ok((self.authority.issue(&subject, owner.role).map_err(|error| unusable(&error))?, days))
+    }
+
+    /// Writes the authority and its list of revoked certificates, unless they are there.
+    pub(crate) fn save(&mut self) -> Result<(), Failure> {
         fs::create_dir_all(&self.folder).map_err(|error| cannot("create", &self.folder, &error))?;
         if self.is_new {
             self.keep(AUTHORITY, &self.authority.certified())?;
@@ -125,11 +137,7 @@ impl Store {
         if !self.list_file().exists() {
             self.revoke(&[])?;
         }
-        let signed = made.into_iter().map(|(owner, certified)| {
-            let (certificate, key) = self.keep(&owner.name, &certified)?;
-            Ok(Signed { owner, certificate, key, days })
-        });
-        signed.collect()
+        Ok(())
     }
 
     /// Adds these certificates to the list of revoked ones, which is written anew.
@@ -184,7 +192,7 @@ pub(super) fn failure(message: impl Into<String>) -> Failure {
     Failure::failed(FAILED, message)
 }
 
-pub(super) fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
     failure(format!("cannot {what} {}: {error}", path.display()))
 }
 

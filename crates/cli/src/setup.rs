@@ -1,0 +1,225 @@
+//! `setup`: a folder for each node of a cluster that is closed from its first moment.
+//!
+//! It works on files alone and speaks to no node. The folder `admin` keeps the authority and a record of the
+//! cluster, so a later call adds nodes or renews certificates and leaves everything else as it is.
+
+mod plan;
+
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use clap::builder::RangedU64ValueParser;
+use kvorum_certs::Role;
+use serde_json::json;
+
+use crate::args::{OutputArgs, help};
+use crate::cert::{LOOPBACK, Owner, Store, cannot};
+use crate::failure::Failure;
+use crate::files::{PRIVATE, replace};
+use crate::output::{Io, counted};
+use plan::{ADMIN, Machine, Plan, Ports, parse_host, parse_machine};
+
+/// The code of its failures.
+const FAILED: &str = "setup";
+/// The cost of root's hash, which is the one that nodes use by default.
+const BCRYPT_COST: u32 = 10;
+
+pub(crate) const HELP: &str = help!(
+    "  kvorum setup --nodes kv1=10.0.0.1,kv2=10.0.0.2,kv3=10.0.0.3
+  kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --also kv.example.net
+  kvorum setup --nodes kv4=10.0.0.4        one more node for the same cluster
+  kvorum setup --renew                     new certificates for all nodes
+
+Copy each folder to its machine and start the node: the cluster forms by itself, with TLS, a
+secret and authentication on. The password of root is shown once and is stored nowhere. The
+folder admin can make certificates and nodes, so keep it safe, and off the nodes."
+);
+
+/// Arguments of `setup`.
+#[derive(Debug, Args)]
+pub struct SetupArgs {
+    /// The nodes, each by the name or IP address at which clients and the other nodes reach it
+    #[arg(
+        long,
+        value_name = "[NAME=]HOST,…",
+        value_delimiter = ',',
+        value_parser = parse_machine,
+        required_unless_present = "renew"
+    )]
+    nodes: Vec<Machine>,
+    /// More names under which clients call any node, such as that of a load balancer
+    #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
+    also: Vec<String>,
+    /// The cluster's name, for `kvorum login`
+    #[arg(long, value_name = "NAME", default_value = "kvorum", value_parser = plan::parse_name)]
+    name: String,
+    /// The folder into which everything is written
+    #[arg(long, value_name = "DIR", default_value = "kvorum-setup")]
+    out: PathBuf,
+    #[command(flatten)]
+    ports: Ports,
+    /// How many days the certificates are valid
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = RangedU64ValueParser::<u32>::new().range(1..=3_650))]
+    days: u32,
+    /// Give the nodes that have a folder new certificates
+    #[arg(long)]
+    renew: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
+    let (out, admin) = (args.out.as_path(), args.out.join(ADMIN));
+    let record = admin.join("cluster.json");
+    let (mut plan, password) = match fs::read(&record) {
+        Ok(bytes) => {
+            (serde_json::from_slice(&bytes).map_err(|error| cannot("read", &record, &error.into()))?, None)
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("read", &record, &error)),
+        Err(_) if args.renew => {
+            let message = format!("there is no cluster in {}", out.display());
+            return Err(Failure::failed(FAILED, message).hint("name the folder of the first call with --out"));
+        }
+        Err(_) => {
+            let password = random_hex(12)?;
+            let root_hash = bcrypt::hash(&password, BCRYPT_COST)
+                .map_err(|error| Failure::failed(FAILED, error.to_string()))?;
+            (Plan::new(args.name, args.ports, root_hash), Some(password))
+        }
+    };
+    let known = plan.nodes.len();
+    let has_more_names = plan.add(args.nodes, args.also)?;
+    let renews = args.renew || has_more_names;
+
+    make_folder(&admin)?;
+    let secret_file = admin.join("secret");
+    if password.is_some() {
+        write(&secret_file, &format!("{}\n", random_hex(32)?))?;
+    }
+    let mut store = Store::open(&admin)?;
+    if store.is_new && password.is_none() {
+        let message = format!("the authority is missing from {}", admin.display());
+        return Err(Failure::failed(FAILED, message).hint("put ca.crt and ca.key back"));
+    }
+    let mut written = Vec::new();
+    for (index, node) in plan.nodes.iter().enumerate() {
+        let folder = out.join(&node.name);
+        let is_new = index >= known || !folder.join("kvorum.toml").exists();
+        if is_new || renews {
+            make_folder(&folder)?;
+            certify(&mut store, &plan, node, args.days, &folder)?;
+            written.push((node, is_new));
+        }
+        let config = folder.join("kvorum.toml");
+        if is_new {
+            write(&folder.join("secret"), &read(&secret_file)?)?;
+            write(&config, &plan.config(index, node))?;
+        } else if plan.nodes.len() > known || has_more_names {
+            write(&config, &plan.brought_up_to_date(&read(&config)?))?;
+        }
+    }
+    // Last, so a first call that broke off begins anew, with a password that somebody gets to see.
+    write(&record, &format!("{:#}\n", json!(plan)))?;
+
+    if io.is_json() {
+        let nodes = (1..).zip(&plan.nodes).map(|(id, node): (u64, _)| {
+            json!({ "id": id, "name": node.name, "folder": out.join(&node.name), "endpoint": plan.endpoint(node) })
+        });
+        let nodes: Vec<_> = nodes.collect();
+        return io
+            .json(&json!({ "nodes": nodes, "cacert": store.authority_file(), "root_password": password }));
+    }
+    io.line(&next_steps(&plan, out, &written, password.as_deref()))
+}
+
+/// Puts a new certificate, its key and the authority's certificate into a node's `folder`.
+fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &Path) -> Result<(), Failure> {
+    let mut hosts = vec![node.host.clone()];
+    for host in plan.also.iter().map(String::as_str).chain(LOOPBACK) {
+        if !hosts.iter().any(|known| known == host) {
+            hosts.push(host.to_owned());
+        }
+    }
+    let (certified, _) = store.issue(&Owner { name: node.name.clone(), hosts, role: Role::Member }, days)?;
+    store.save()?;
+    write(&folder.join("node.key"), &certified.key)?;
+    write(&folder.join("node.crt"), &certified.certificate)?;
+    write(&folder.join("ca.crt"), &read(&store.authority_file())?)
+}
+
+/// Says what to do with the folders that were `written`, each of which is new or not.
+fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: Option<&str>) -> String {
+    let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
+    let (admin, out) = (out.join(ADMIN), out.display());
+    let mut parts = Vec::new();
+    if let Some(Machine { name, .. }) = new.first() {
+        let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
+        parts.extend([
+            format!("The folders are ready for {}. Copy each to its machine:", counted(new.len() as u64, "node")),
+            copies.collect::<Vec<_>>().join("\n"),
+            "Start the node there, with the Debian package or without it:".to_owned(),
+            format!(
+                "  sudo install -m 600 -o kvorum {name}/* /etc/kvorum/ && sudo systemctl enable --now kvorum\n  \
+                 kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"
+            ),
+        ]);
+    }
+    if written.len() > new.len() {
+        parts.push(format!(
+            "The nodes have new certificates. Copy node.key and node.crt from each folder in {out} over the\n\
+             old ones; the nodes pick them up without a restart."
+        ));
+    }
+    if let (Some(password), Some(first)) = (password, plan.nodes.first()) {
+        let endpoints: Vec<_> = plan.nodes.iter().map(|node| plan.endpoint(node)).collect();
+        let (admin, endpoints) = (admin.display(), endpoints.join(","));
+        parts.extend([
+            "The cluster forms once all nodes are up. Then log in from here:".to_owned(),
+            format!(
+                "  kvorum login {} --endpoints {endpoints} --cacert {admin}/ca.crt --user root",
+                plan.name
+            ),
+            format!(
+                "The console is at https://{}/console/; have your browser trust {admin}/ca.crt.",
+                plan.endpoint(first)
+            ),
+            format!("Keep {admin} safe and off the nodes. The password of root is shown only this once:"),
+            format!("  {password}"),
+        ]);
+    } else if !new.is_empty() {
+        parts.push(
+            "It joins the cluster by itself. The other nodes' kvorum.toml now list it too: copy these to their\n\
+             machines when you get to it. They need no restart."
+                .to_owned(),
+        );
+    } else if written.is_empty() {
+        parts.push(format!("Nothing has changed: {out} has a folder for each of these nodes already."));
+    }
+    parts.join("\n\n")
+}
+
+fn random_hex(bytes: usize) -> Result<String, Failure> {
+    let mut random = vec![0_u8; bytes];
+    getrandom::fill(&mut random)
+        .map_err(|error| Failure::failed(FAILED, format!("cannot make a secret: {error}")))?;
+    let digits = random.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    Ok(digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect())
+}
+
+fn make_folder(path: &Path) -> Result<(), Failure> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| cannot("create", path, &error))
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    fs::read_to_string(path).map_err(|error| cannot("read", path, &error))
+}
+
+fn write(path: &Path, text: &str) -> Result<(), Failure> {
+    replace(path, text, PRIVATE).map_err(|error| cannot("write", path, &error))
+}
+
+#[cfg(test)]
+mod tests;
