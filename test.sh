@@ -226,7 +226,7 @@ install_for() {
     if [[ $* == *etcd* ]]; then
         wanted+=(etcd-server etcd-client libprotobuf-dev openssl perl protobuf-compiler)
     fi
-    if [[ $* == *packages* ]]; then wanted+=(adduser dpkg-dev lintian man-db systemd util-linux); fi
+    if [[ $* == *packages* ]]; then wanted+=(adduser dpkg-dev iproute2 lintian man-db systemd util-linux); fi
     if [[ $* == *console* ]] && ! command -v chromium >/dev/null; then wanted+=(chromium); fi
     if [[ $* =~ etcd|console ]] && ! command -v npm >/dev/null; then wanted+=(nodejs npm); fi
     if [[ $* == *torture* ]] && ! command -v node >/dev/null; then wanted+=(nodejs); fi

@@ -75,9 +75,9 @@ has_a_manual() {
 node_runs() {
     local http=127.0.0.1:$BASE_PORT kvorum=$UNPACKED/usr/bin/kvorum
     "$kvorum" serve --config "$UNPACKED/etc/kvorum/kvorum.toml" --data-dir "$ETCD_WORK/data" --http-addr "$http" \
-        --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$ETCD_WORK/package-1.log" 2>&1 </dev/null &
+        --join "$http" --grpc-addr "127.0.0.1:$((BASE_PORT + 1))" >"$ETCD_WORK/package-1.log" 2>&1 </dev/null &
     PIDS+=($!)
-    until_true 'the node is alive' answers GET "$http/health" && "$kvorum" init --endpoints "$http" &&
+    until_true 'the node is alive' answers GET "$http/health" &&
         "$kvorum" put --endpoints "$http" greeting hello &&
         [[ $("$kvorum" get --endpoints "$http" greeting) == hello ]]
 }
@@ -105,7 +105,7 @@ data_outlives_it() {
     # shellcheck disable=SC2016  # the variables of the inner shell
     in_a_copy '
         dpkg --purge --force-depends etcd-server
-        dpkg --install /kvorum.deb
+        dpkg --install /kvorum.deb | grep "systemctl enable --now kvorum"
         [ "$(stat -c %U:%G:%a /var/lib/kvorum)" = kvorum:kvorum:700 ]
         [ "$(readlink -f /usr/bin/etcd)" = /usr/bin/kvorum ]
         echo "# changed" >>/etc/kvorum/kvorum.toml
@@ -156,6 +156,11 @@ manifests_are_right() {
     done
 }
 
+# The nodes of a recipe are started as it says, each with the names and folders that it would have there.
+recipe_works() {
+    unshare --mount --net --pid --fork --kill-child "$TOOLS/python" "$PACKAGING/rehearse.py" "$1" "$BINARY"
+}
+
 # A file that the schemas do not know must fail, or they prove nothing.
 faults_are_found() {
     sed 's/replicas:/replica:/' "$PACKAGING/kubernetes/kvorum.yaml" >"$ETCD_WORK/manifest.yaml"
@@ -166,7 +171,7 @@ faults_are_found() {
 
 command -v dpkg-deb >/dev/null || die "this needs Debian or Ubuntu"
 failed=0
-install_system_packages adduser dpkg-dev lintian man-db mount systemd util-linux
+install_system_packages adduser dpkg-dev iproute2 lintian man-db mount systemd util-linux
 install_python
 once "${TOOLS%/bin}" install_checkers
 part 'the image follows the rules' image_is_right || failed=1
@@ -185,10 +190,12 @@ part 'its node runs' node_runs || {
     failed=1
 }
 if in_a_copy true 2>/dev/null; then
+    part 'the nodes of the compose file form a closed cluster' recipe_works compose || failed=1
+    part 'so do the pods of the manifests' recipe_works kubernetes || failed=1
     part 'data outlives it' data_outlives_it || failed=1
     part 'an etcd that is there keeps its name' etcd_keeps_its_name || failed=1
 else
-    say "installing the package is left out: that takes a user who may mount"
+    say "the recipes and installing the package are left out: that takes a user who may mount"
 fi
 settle || failed=1
 ((failed == 0))

@@ -32,7 +32,7 @@ RUN groupadd --gid 10001 kvorum \
     && install -d -m 700 -o kvorum -g kvorum /var/lib/kvorum
 USER 10001:10001
 VOLUME /var/lib/kvorum
-# Besides, a node needs KVORUM_ID, and KVORUM_ADVERTISE_ADDR: the address at which the others reach it.
+# Besides, a node needs a folder of `kvorum setup`; or KVORUM_ID, KVORUM_ADVERTISE_ADDR and KVORUM_JOIN.
 ENV KVORUM_DATA_DIR=/var/lib/kvorum KVORUM_HTTP_ADDR=0.0.0.0:21001 KVORUM_GRPC_ADDR=0.0.0.0:2379
 EXPOSE 21001
 # Alive, and no more: a node without a majority is not mended by another start.

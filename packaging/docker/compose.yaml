@@ -1,14 +1,16 @@
-# Three nodes on this machine, to try or to write programs against. In the folder of this file:
+# Three nodes on this machine, with TLS, a secret and users. It takes Docker 26 or later. In the folder of this
+# file:
 #
-#   docker compose up --build --detach
-#   docker compose exec kvorum-1 kvorum init     makes the cluster; once
-#   docker compose exec kvorum-1 kvorum status
+#   docker compose run --build --rm setup               once; shows the password of root
+#   docker compose up --detach
+#   docker compose cp kvorum-1:/etc/kvorum/ca.crt .     for clients and browsers
 #
 # Programs on this machine find them at ports 21001 to 21003, and those for etcd at 2379, 22379 and 32379.
 name: kvorum
 
 x-node: &node
   image: kvorum
+  command: [serve, --config, /etc/kvorum/kvorum.toml]
   restart: unless-stopped
   stop_grace_period: 30s
   ulimits:
@@ -16,38 +18,40 @@ x-node: &node
     # A core file would hold data, passwords and secrets.
     core: 0
 
+# Each node sees its own folder of the volume, and so none sees the authority's key.
+x-folder: &folder
+  type: volume
+  source: setup
+  target: /etc/kvorum
+  read_only: true
+
 services:
-  kvorum-1:
-    <<: *node
+  setup:
+    image: kvorum
     build:
       context: ../..
       dockerfile: packaging/docker/Dockerfile
-    environment: &environment
-      KVORUM_ID: "1"
-      KVORUM_ADVERTISE_ADDR: kvorum-1:21001
-      KVORUM_JOIN: kvorum-1:21001,kvorum-2:21001,kvorum-3:21001
-    volumes: ["data-1:/var/lib/kvorum"]
+    profiles: [setup]
+    command: [setup, --out, /var/lib/kvorum, --nodes, "kvorum-1,kvorum-2,kvorum-3"]
+    volumes: ["setup:/var/lib/kvorum"]
+
+  kvorum-1:
+    <<: *node
+    volumes: ["data-1:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-1}}]
     ports: ["127.0.0.1:21001:21001", "127.0.0.1:2379:2379"]
 
   kvorum-2:
     <<: *node
-    environment:
-      <<: *environment
-      KVORUM_ID: "2"
-      KVORUM_ADVERTISE_ADDR: kvorum-2:21001
-    volumes: ["data-2:/var/lib/kvorum"]
+    volumes: ["data-2:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-2}}]
     ports: ["127.0.0.1:21002:21001", "127.0.0.1:22379:2379"]
 
   kvorum-3:
     <<: *node
-    environment:
-      <<: *environment
-      KVORUM_ID: "3"
-      KVORUM_ADVERTISE_ADDR: kvorum-3:21001
-    volumes: ["data-3:/var/lib/kvorum"]
+    volumes: ["data-3:/var/lib/kvorum", {<<: *folder, volume: {subpath: kvorum-3}}]
     ports: ["127.0.0.1:21003:21001", "127.0.0.1:32379:2379"]
 
 volumes:
+  setup:
   data-1:
   data-2:
   data-3:

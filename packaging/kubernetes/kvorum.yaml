@@ -1,11 +1,11 @@
-# A cluster of three nodes, for Kubernetes 1.28 and later.
+# A cluster of three nodes with TLS, a secret and users, for Kubernetes 1.28 and later. All pods share one folder
+# of `kvorum setup`, whose certificate fits them all. For the namespace `default`:
 #
-#   kubectl create secret generic kvorum --from-literal=secret="$(openssl rand -hex 32)"
+#   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --also '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
+#   kubectl create secret generic kvorum --from-file=kvorum-setup/pod
 #   kubectl apply -f kvorum.yaml
-#   kubectl exec kvorum-1 -- kvorum init         makes the cluster; once
-#   kubectl exec kvorum-1 -- kvorum status
 #
-# Clients of etcd call kvorum-client:2379, and those of the HTTP API kvorum-client:21001.
+# Clients of etcd call https://kvorum-client:2379, and those of the HTTP API https://kvorum-client:21001.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,6 +20,7 @@ spec:
   ports:
     - {name: http, port: 21001}
     - {name: etcd, port: 2379}
+    - {name: peer, port: 21002}
 ---
 apiVersion: v1
 kind: Service
@@ -90,6 +91,8 @@ spec:
       containers:
         - name: kvorum
           image: kvorum:0.1.0
+          args: [serve, --config, /etc/kvorum/kvorum.toml]
+          # These win over the file, which was written for the first pod.
           env:
             - name: KVORUM_ID
               valueFrom:
@@ -104,28 +107,30 @@ spec:
                 fieldRef:
                   fieldPath: metadata.namespace
             - name: KVORUM_ADVERTISE_ADDR
-              value: $(POD_NAME).kvorum.$(POD_NAMESPACE).svc:21001
+              value: $(POD_NAME).kvorum.$(POD_NAMESPACE).svc:21002
             - name: KVORUM_JOIN
-              value: kvorum-1.kvorum:21001,kvorum-2.kvorum:21001,kvorum-3.kvorum:21001
-            - name: KVORUM_CLUSTER_SECRET_FILE
-              value: /etc/kvorum/secret
+              value: "\
+                kvorum-1.kvorum.$(POD_NAMESPACE).svc:21002,\
+                kvorum-2.kvorum.$(POD_NAMESPACE).svc:21002,\
+                kvorum-3.kvorum.$(POD_NAMESPACE).svc:21002"
             - name: KVORUM_LOG_FORMAT
               value: json
           ports:
             - {name: http, containerPort: 21001}
             - {name: etcd, containerPort: 2379}
+            - {name: peer, containerPort: 21002}
           # Opening much data on a slow disk takes its time, and is not to begin anew.
           startupProbe:
-            httpGet: {path: /health, port: http}
+            httpGet: {path: /health, port: http, scheme: HTTPS}
             periodSeconds: 5
             failureThreshold: 60
           livenessProbe:
-            httpGet: {path: /health, port: http}
+            httpGet: {path: /health, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /ready, port: http}
+            httpGet: {path: /ready, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
