@@ -53,6 +53,7 @@ metadata:
     app.kubernetes.io/name: kvorum
 spec:
   serviceName: kvorum
+  # Change KVORUM_JOIN with it: pods that have lost their volumes ask only the pods of that list.
   replicas: 3
   # The nodes are numbered as their ids are.
   ordinals:

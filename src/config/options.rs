@@ -123,7 +123,7 @@ options! {
     #[arg(env = "KVORUM_CLUSTER_SECRET_OPTIONAL", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = NODE)]
     cluster_secret_optional: bool = Some(false);
 
-    /// Bcrypt hash of the password with which root is made in a cluster that has never had authentication on. The node serves no stranger until it is on
+    /// Bcrypt hash of root's first password. The node turns authentication on with it in any cluster that has never had it on, and serves no stranger before. Needs a cluster secret
     #[arg(env = "KVORUM_INITIAL_ROOT_PASSWORD_HASH", value_name = "HASH", hide_env_values = true, help_heading = NODE)]
     initial_root_password_hash: Secret = None;
 

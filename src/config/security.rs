@@ -38,7 +38,7 @@ impl SecurityConfig {
         if shares_a_port && (cluster_secret.is_none() || cluster_secret_optional) {
             validate_common_port(&tls)?;
         }
-        Ok(Self {
+        let security = Self {
             cluster_secret,
             cluster_secret_optional,
             initial_root_password_hash: options
@@ -50,7 +50,13 @@ impl SecurityConfig {
             auth_token: named!(options.auth_token).parsing(Jwt::of_options)?,
             auth_token_ttl: Duration::from_secs(named!(options.auth_token_ttl).within(1..=30 * 24 * 3_600)?),
             bcrypt_cost: named!(options.bcrypt_cost).within(4..=31)? as u32,
-        })
+        };
+        if security.initial_root_password_hash.is_some() && !security.proves_members() {
+            let bound = "a stranger could pass for a node until root is made; set cluster_secret_file too, or \
+                         peer_trusted_ca_file";
+            return Err(ConfigError::value("initial_root_password_hash", "set", bound));
+        }
+        Ok(security)
     }
 
     /// Whether other nodes must prove that they are members, by the secret or by certificates.

@@ -60,7 +60,11 @@ fn secrets_and_certificates_that_a_file_names_lie_beside_it() {
 }
 
 #[test]
-fn a_password_in_place_of_its_hash_is_refused_and_not_shown() {
+fn roots_first_password_is_given_as_a_hash_and_only_where_no_stranger_can_be_a_node() {
+    let hash = bcrypt::hash("first", 4).expect("a hash");
+    assert!(refusal(&["--initial-root-password-hash", &hash]).contains("set cluster_secret_file too"));
+    load(&["--initial-root-password-hash", &hash, "--cluster-secret", "correct-horse-battery-staple"])
+        .expect("valid");
     let message = refusal(&["--initial-root-password-hash", "hunter2"]);
     assert!(message.contains("as bcrypt writes it") && !message.contains("hunter2"), "{message}");
 }

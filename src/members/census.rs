@@ -185,6 +185,14 @@ impl Members {
             .collect()
     }
 
+    /// The words for this node when it was let into `cluster` and has heard nothing of it since.
+    pub(super) fn only_invited(&self, cluster: ClusterId) -> String {
+        format!(
+            "node {} belongs to cluster {cluster}, and no leader has told it of the members yet; start the others. If that cluster was never formed because its founder is gone for good, start this node with an empty data folder",
+            self.node.id()
+        )
+    }
+
     /// This node's introduction if it is free itself, and why not otherwise.
     async fn introduce_if_free(&self) -> Result<Introduction, String> {
         if let Some(cluster) = self.node.suffrage.claimed_by() {
@@ -194,10 +202,7 @@ impl Members {
         }
         let mut own = self.introduction(true).await.map_err(|error| error.to_string())?;
         if let Some(it) = self.node.data.belonging().filter(|it| own.initialized || it.adopted) {
-            return Err(format!(
-                "this node belongs to cluster {}, and no leader has told it of the members yet; start the others",
-                it.cluster_id
-            ));
+            return Err(self.only_invited(it.cluster_id));
         }
         if let Some(plan) = self.node.config.etcd.as_ref().and_then(|etcd| etcd.plan.as_ref()) {
             // The folder keeps the id of its first start.

@@ -37,8 +37,17 @@ impl Members {
                 message: census.obstacles.join("; "),
             });
         }
+        let (founder, members) = if given.is_empty() {
+            (census.founder(), census.voters.clone())
+        } else {
+            let begun = self.begun();
+            let checked = self.check_first_members(given.clone(), begun).await?;
+            let lowest = checked.keys().next().copied().filter(|_| begun.is_none());
+            (lowest, checked.into_iter().map(|(id, member)| (id, member.addr)).collect())
+        };
         let (needed, all) = census.majority();
-        let count = if given.is_empty() { census.voters.len() } else { given.len() };
+        // Other nodes don't count: the rest of the list could do without them.
+        let count = census.voters.keys().filter(|id| members.contains_key(id)).count();
         if count < needed {
             let missing: String = census.missing.iter().flat_map(|node| [node, "; "]).collect();
             return Err(Error::Conflict {
@@ -48,14 +57,6 @@ impl Members {
                 ),
             });
         }
-        let (founder, members) = if given.is_empty() {
-            (census.founder(), census.voters.clone())
-        } else {
-            let begun = self.begun();
-            let checked = self.check_first_members(given.clone(), begun).await?;
-            let lowest = checked.keys().next().copied().filter(|_| begun.is_none());
-            (lowest, checked.into_iter().map(|(id, member)| (id, member.addr)).collect())
-        };
         match founder.filter(|id| *id != self.node.id()).and_then(|id| members.get_key_value(&id)) {
             Some((id, addr)) => {
                 self.manage_there(&ManageRequest::Init { members: given }, *id, addr).await?;
@@ -87,8 +88,14 @@ impl Members {
     }
 
     async fn refuse_if_taken(&self) -> Result<(), Error> {
-        if self.node.is_initialized().await? || self.node.data.belonging().is_some_and(|it| it.adopted) {
+        if self.node.is_initialized().await? {
             return Err(self.already());
+        }
+        if let Some(it) = self.node.data.belonging().filter(|it| it.adopted) {
+            return Err(Error::Conflict {
+                code: "already_initialized",
+                message: self.only_invited(it.cluster_id),
+            });
         }
         let Some(cluster) = self.node.suffrage.claimed_by() else { return Ok(()) };
         Err(Error::Conflict {

@@ -179,7 +179,7 @@ fn init_command(members: &Members) -> String {
             words.push(format!("--cert {} --key {}", cert_file.display(), key_file.display()));
         }
     }
-    if config.security.secret().is_some() || config.security.initial_root_password_hash.is_some() {
+    if config.security.secret().is_some() || members.node.awaits_root() {
         words.push(format!("--token-file {}", config.data_dir.join("operator-token").display()));
     }
     words.join(" ")

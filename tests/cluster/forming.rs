@@ -82,6 +82,13 @@ async fn two_people_who_obey_two_logs_at_once_make_one_cluster_which_the_missing
         let log = cluster.nodes[&id].log();
         commands.push(log.rsplit_once("run `").unwrap().1.split('`').next().unwrap().to_owned());
     }
+    // A node from elsewhere makes up for none of the list.
+    cluster.add_node(4).await;
+    let with_another = json!([[3, cluster.addr(3)], [4, cluster.addr(4)]]);
+    cluster.http.post(cluster.addr(3), "/init", &with_another).await.error(409, "unreachable_majority");
+    cluster.node(4).kill();
+    cluster.nodes.remove(&4);
+
     let operator = Operator::new();
     let (one, other) =
         tokio::join!(operator.run(&commands[0], &cluster), operator.run(&commands[1], &cluster));

@@ -79,6 +79,12 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             (serde_json::from_slice(&bytes).map_err(|error| cannot("read", &record, &error.into()))?, None)
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("read", &record, &error)),
+        Err(_) if has_nodes(out) => {
+            let message =
+                format!("{} has folders of nodes, and {} is missing", out.display(), record.display());
+            let hint = "put the folder admin back; or, for another cluster, name another folder with --out";
+            return Err(Failure::failed(FAILED, message).hint(hint));
+        }
         Err(_) if args.renew => {
             let message = format!("there is no cluster in {}", out.display());
             return Err(Failure::failed(FAILED, message).hint("name the folder of the first call with --out"));
@@ -95,14 +101,14 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let renews = args.renew || has_more_names;
 
     make_folder(&admin)?;
-    let secret_file = admin.join("secret");
-    if password.is_some() {
-        write(&secret_file, &format!("{}\n", random_hex(32)?))?;
-    }
     let mut store = Store::open(&admin)?;
     if store.is_new && password.is_none() {
         let message = format!("the authority is missing from {}", admin.display());
         return Err(Failure::failed(FAILED, message).hint("put ca.crt and ca.key back"));
+    }
+    let secret_file = admin.join("secret");
+    if password.is_some() {
+        write(&secret_file, &format!("{}\n", random_hex(32)?))?;
     }
     let mut written = Vec::new();
     for (index, node) in plan.nodes.iter().enumerate() {
@@ -121,7 +127,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             write(&config, &plan.brought_up_to_date(&read(&config)?))?;
         }
     }
-    // Last, so a first call that broke off begins anew, with a password that somebody gets to see.
+    // Last, so nobody goes on with a first call that broke off before it showed the password.
     write(&record, &format!("{:#}\n", json!(plan)))?;
 
     if io.is_json() {
@@ -133,6 +139,11 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             .json(&json!({ "nodes": nodes, "cacert": store.authority_file(), "root_password": password }));
     }
     io.line(&next_steps(&plan, out, &written, password.as_deref()))
+}
+
+/// Whether `out` has the folder of a node, which must not be mixed up with a new cluster.
+fn has_nodes(out: &Path) -> bool {
+    fs::read_dir(out).into_iter().flatten().flatten().any(|entry| entry.path().join("kvorum.toml").exists())
 }
 
 /// Puts a new certificate, its key and the authority's certificate into a node's `folder`.

@@ -96,6 +96,12 @@ async fn later_calls_add_nodes_or_renew_certificates_and_change_nothing_else() {
 
     run(out.path(), "--renew").await;
     assert_eq!(changed(&grown, &files(out.path())), "a/node.crt a/node.key b/node.crt b/node.key");
+
+    // The operator has put that folder away, as advised.
+    fs::remove_dir_all(out.path().join("admin")).unwrap();
+    let (before, (exit, refused)) = (files(out.path()), run(out.path(), "--nodes c=10.0.0.3").await);
+    assert!(exit == Exit::Failed && refused.err().contains("put the folder admin back"), "{}", refused.err());
+    assert_eq!(files(out.path()), before);
 }
 
 #[tokio::test]
