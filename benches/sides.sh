@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Measures what users, TLS and the access log cost, and what a build costs beside an earlier one
-# where none of them is used. See README.md here.
+# Measures what users, TLS, the access log and idempotency keys cost, and what a build costs beside an
+# earlier one where none of them is used. See README.md here.
 set -euo pipefail
 
 usage() {
@@ -8,13 +8,14 @@ usage() {
 Usage: benches/sides.sh --binary KVORUM [--before KVORUM] [options]
 
 Starts clusters of three nodes on loopback in turn, never two at once and every
-time in another order: one as it is, one with users, one with TLS on all links and
-one with the access log. Loads each alike, and prints a table with the ratios. The
-report goes to standard output, progress to standard error.
+time in another order: one as it is, one with users, one with TLS on all links, one
+with the access log and one whose writes carry idempotency keys. Loads each alike, and
+prints a table with the ratios. The report goes to standard output, progress to
+standard error.
 
   --binary FILE        the kvorum binary (required)
   --before FILE        one of an earlier build, which is measured as it is
-  --sides LIST         of: plain (as it is), users, tls, log [default: all of them]
+  --sides LIST         of: plain (as it is), users, tls, log, keyed [default: all of them]
   --bench FILE         the load generator [default: KVORUM bench]
   --runs N             turns of each cluster; medians are shown [default: 5]
   --duration SECONDS   length of a measurement [default: 10]
@@ -35,7 +36,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 BINARY='' BENCH='' BEFORE='' PARTS='' RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=put,get CLIENTS=256 CONNECTIONS=''
 KEYS=100000 VALUE_SIZE=256 BASE_PORT=24301 DIR=${TMPDIR:-/tmp} KEEP=''
-SIDES=plain,users,tls,log
+SIDES=plain,users,tls,log,keyed
 read_options '--before --sides --workloads' "$@"
 # There is one.
 only_parts
@@ -47,12 +48,12 @@ for variable in "${!KVORUM_@}"; do unset "$variable"; done
 
 IFS=, read -ra CLUSTERS <<<"$SIDES"
 for side in "${CLUSTERS[@]}"; do
-    [[ $side =~ ^(plain|users|tls|log)$ ]] || refuse "--sides: $side is none"
+    [[ $side =~ ^(plain|users|tls|log|keyed)$ ]] || refuse "--sides: $side is none"
 done
 [[ -z $BEFORE ]] || CLUSTERS=(before "${CLUSTERS[@]}")
 declare -A NAMES=(
     [before]='an earlier build' [plain]='as it is' [users]='users with simple tokens'
-    [tls]='TLS on all links' [log]='the access log'
+    [tls]='TLS on all links' [log]='the access log' [keyed]='idempotency keys'
 )
 CURRENT=$BINARY
 # How the load generator speaks to the cluster that runs.
@@ -98,6 +99,8 @@ begin_side() { # SIDE: with empty folders
             CURL_OPTIONS=("${BENCH_OPTIONS[@]}")
             ;;
         log) ACCESS_LOG=access ;;
+        # Short-lived, so that nodes forget one for each that they learn, as they do in the long run.
+        keyed) NODE_OPTIONS=(--idempotency-ttl-ms 2000) BENCH_OPTIONS=(--idempotency-keys) ;;
     esac
     form_cluster
     [[ $1 != users ]] || add_users
@@ -131,6 +134,7 @@ wanted() {
     case $1-$2 in
         plain-* | log-put) echo 0.97 ;;
         users-*) echo 0.93 ;;
+        keyed-put) echo 0.90 ;;
         tls-put) echo 0.80 ;;
     esac
 }
@@ -166,7 +170,7 @@ report() {
 }
 
 begin_work
-echo "## Users, TLS and the access log ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
+echo "## Users, TLS, the access log and idempotency keys ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
 echo
 machine_facts
 [[ -z $BEFORE ]] || echo "- beside an earlier build, $("$BEFORE" --version)"

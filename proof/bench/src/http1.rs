@@ -13,6 +13,8 @@
 //! [`Malformed`], whatever a server sends; it keeps a bounded part of the body and never
 //! panics.
 
+use std::io::Write as _;
+
 use http::HeaderValue;
 
 /// The longest line of an answer's head that is accepted.
@@ -285,6 +287,8 @@ pub(crate) struct RequestTemplate {
     head: Vec<u8>,
     key_at: usize,
     key_size: usize,
+    /// The place of the idempotency key in `head`, if there is one.
+    idempotency_at: Option<usize>,
     /// The bytes after the value.
     tail: &'static [u8],
     has_value: bool,
@@ -337,7 +341,21 @@ impl RequestTemplate {
         head.extend(rest.bytes());
         let key_at =
             if body_start.is_some() { head.len() - body_middle.len() - key_size } else { start.len() };
-        Self { head, key_at, key_size, tail: body_end.as_bytes(), has_value }
+        Self { head, key_at, key_size, idempotency_at: None, tail: body_end.as_bytes(), has_value }
+    }
+
+    /// Gives the request this idempotency key, in 32 hexadecimal digits, in place of the one it had.
+    pub(crate) fn set_idempotency_key(&mut self, key: u128) {
+        const NAME: &str = "Idempotency-Key: ";
+        let at = *self.idempotency_at.get_or_insert_with(|| {
+            let at = self.head.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+            let line = format!("{NAME}{:032x}\r\n", 0);
+            self.key_at += if self.key_at > at { line.len() } else { 0 };
+            self.head.splice(at..at, line.bytes());
+            at + NAME.len()
+        });
+        let mut hole = self.head.get_mut(at..).unwrap_or_default();
+        write!(hole, "{key:032x}").expect("the hole was made for 32 digits");
     }
 
     /// The bytes of the key, to be overwritten before the request is sent.

@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
@@ -112,6 +113,11 @@ impl Ask for HttpAsker {
             .find(|(other, _)| *other == operation)
             .expect("connecting prepares a request for every operation of the plan");
         write_key(request.key_mut(), key);
+        if shared.plan.args.idempotency_keys && operation.is_write() {
+            // The time and then chance, as in the client's keys: their order matters to the nodes' files.
+            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+            request.set_idempotency_key(now_ms << 80 | u128::from(rng.random::<u64>()));
+        }
         let value = if request.has_value() { shared.values.pick(rng) } else { b"" };
         let deadline = Instant::now() + shared.plan.args.timeout;
         let answer = by_deadline(timer, deadline, exchange(stream_now, request, value, reader, buffer)).await;

@@ -19,6 +19,7 @@ const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 /// time without an acknowledged write.
 #[derive(Debug, Clone, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
 pub struct Args {
     /// Something else than a workload, of servers of etcd's API.
     #[command(subcommand)]
@@ -58,6 +59,9 @@ pub struct Args {
     /// Take the keys in order instead of at random (`load` always does).
     #[arg(long)]
     pub sequential: bool,
+    /// Send each write with an Idempotency-Key of its own, as the Rust client does.
+    #[arg(long)]
+    pub idempotency_keys: bool,
     /// Reads among the operations of `mixed`, in percent.
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     pub read_percent: u8,
@@ -184,6 +188,7 @@ impl Plan {
                 !(grpc && matches!(args.workload, Workload::SeedPut | Workload::SeedRead)),
                 "the seed's workloads are calls by HTTP, not by --api grpc".to_owned(),
             ),
+            (!(grpc && args.idempotency_keys), "--api grpc has no --idempotency-keys".to_owned()),
             (!(load && args.ops.is_some()), "--ops makes no sense with `load`; use --keys".to_owned()),
         ];
         if let Some((_, message)) = checks.into_iter().find(|(holds, _)| !holds) {

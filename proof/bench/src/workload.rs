@@ -208,6 +208,19 @@ mod tests {
     }
 
     #[test]
+    fn each_request_carries_the_idempotency_key_that_was_set_last() {
+        for operation in [Operation::Put, Operation::SeedPut] {
+            let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
+            template.set_idempotency_key(u128::MAX);
+            template.set_idempotency_key(0xab);
+            write_key(template.key_mut(), 42);
+            let head = String::from_utf8(template.parts().0.to_vec()).unwrap();
+            let header = format!(" HTTP/1.1\r\nIdempotency-Key: {}ab\r\nHost: h:1\r\n", "0".repeat(30));
+            assert!(head.contains(&header) && head.contains("b042") && !head.contains("0000\""), "{head}");
+        }
+    }
+
+    #[test]
     fn requests_carry_key_and_value_where_they_belong() {
         let request = |operation: Operation| {
             let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
