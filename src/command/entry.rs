@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Command, Head, Proposal, Txn, read_head};
+use super::{Command, Proposal, Txn, read_head};
 use crate::codec::{DecodeError, Reader, Writer as _};
 
 /// The first byte of an entry with several commands; no feature level is as high.
@@ -79,12 +79,13 @@ impl Proposal {
         self.is_small_write().then_some(1)
     }
 
-    /// Whether it looks at single keys alone, as they are now, and has no token, which is looked up
-    /// among many. So it is applied in no time, and does not ask for the state of a revision that may
-    /// be in the same entry.
+    /// Whether it looks at single keys alone, as they are now. So it is applied in no time, and does not
+    /// ask for the state of a revision that may be in the same entry.
     fn is_small_write(&self) -> bool {
         let mut r = Reader::new(self.as_bytes().clone());
-        let Ok(Head { idempotency: None, .. }) = read_head(&mut r) else { return false };
+        if read_head(&mut r).is_err() {
+            return false;
+        }
         // The tags are those of `decode`.
         match r.u8("write") {
             Ok(1 | 2) => true,

@@ -7,7 +7,7 @@
 //! than there are. All before it is compacted, so that watches and reads of what this store never had meet a
 //! clear `compacted`. It takes a change of its own, which puts it into the state hash and is told to nobody.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 
@@ -66,7 +66,12 @@ pub struct WriteSession<'a> {
     followed_bytes: usize,
     /// Keys that were touched, with what they hold now.
     records: BTreeMap<Bytes, Option<LazyRecord>>,
+    /// Dedup entries that were set or removed. They join the batch at its end, each once.
     dedup: BTreeMap<Bytes, Option<Bytes>>,
+    /// Bytes of these.
+    dedup_bytes: usize,
+    /// By prefix, the first stored dedup entries that the session has not touched.
+    dedup_ahead: BTreeMap<Bytes, Ahead>,
     /// By prefix, a key before which there is no dedup entry of the prefix.
     dedup_fronts: BTreeMap<Bytes, Bytes>,
     /// Keys that were created (1) or deleted (-1).
@@ -92,6 +97,13 @@ pub struct WriteSession<'a> {
     pub(super) committed: Committed,
     scratch: Vec<u8>,
     _turn: Turn<'a>,
+}
+
+/// Stored entries that were read before they are asked for, because a cursor costs as much as dozens of them.
+struct Ahead {
+    entries: VecDeque<(Bytes, Bytes)>,
+    /// The place from which more can be read; `None` at the end.
+    next: Option<Vec<u8>>,
 }
 
 /// Changes that share one revision.
@@ -134,6 +146,8 @@ impl<'a> WriteSession<'a> {
             followed_bytes: 0,
             records: BTreeMap::new(),
             dedup: BTreeMap::new(),
+            dedup_bytes: 0,
+            dedup_ahead: BTreeMap::new(),
             dedup_fronts: shared.dedup_fronts.lock().clone(),
             created: Vec::new(),
             read_bytes: 0,
@@ -183,13 +197,13 @@ impl<'a> WriteSession<'a> {
 
     /// Whether nothing was changed yet.
     pub fn is_untouched(&self) -> bool {
-        self.batch.is_empty()
+        self.batch.is_empty() && self.dedup.is_empty()
     }
 
     /// Roughly the bytes that it holds: its changes with what they replaced, and values
     /// that it read.
     pub fn size_in_bytes(&self) -> usize {
-        self.batch.size_in_bytes() + self.written_bytes + self.read_bytes
+        self.batch.size_in_bytes() + self.written_bytes + self.read_bytes + self.dedup_bytes
     }
 
     /// Lets all changes that `work` makes share one revision, as one command's do.
@@ -410,13 +424,13 @@ impl<'a> WriteSession<'a> {
                 *front = key.clone();
             }
         }
-        self.batch.put(self.families.dedup, &key, &value);
+        self.dedup_bytes += key.len() + value.len();
         self.dedup.insert(key, Some(value));
     }
 
     /// Removes a dedup entry, if it is there.
     pub fn dedup_delete(&mut self, key: Bytes) {
-        self.batch.delete(self.families.dedup, &key);
+        self.dedup_bytes += key.len();
         self.dedup.insert(key, None);
     }
 
@@ -425,15 +439,45 @@ impl<'a> WriteSession<'a> {
     /// Its place is remembered, also for later sessions once this one is committed: whoever
     /// removes entries from the front does not step over them again.
     pub fn dedup_first(&mut self, prefix: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
-        let front = self.dedup_fronts.get(prefix).cloned();
-        let first = self.dedup_from(prefix, front.as_deref().unwrap_or(prefix))?;
+        /// The most entries that are read at once.
+        const AT_ONCE: usize = 256;
+        let name = Bytes::copy_from_slice(prefix);
+        let front = self.dedup_fronts.get(prefix).unwrap_or(&name).clone();
+        let unread = || Ahead { entries: VecDeque::new(), next: Some(front.to_vec()) };
+        let ahead = self.dedup_ahead.entry(name.clone()).or_insert_with(unread);
+        loop {
+            while ahead.entries.front().is_some_and(|(key, _)| self.dedup.contains_key(key)) {
+                ahead.entries.pop_front();
+            }
+            let Some(from) = ahead.next.take_if(|_| ahead.entries.is_empty()) else { break };
+            // Bounded, so that no removed entry of another prefix is stepped over.
+            let end = KeyRange::prefix(name.clone()).end().map(Vec::from);
+            let mut cursor = self.shared.db.cursor(self.families.dedup, Scan { end, ..Scan::default() });
+            cursor.seek(&from)?;
+            while let Some((key, value)) = cursor.entry().filter(|(key, _)| key.starts_with(prefix)) {
+                ahead.entries.push_back((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                // A session that has done little will hardly ask for much.
+                if ahead.entries.len() >= self.dedup.len().min(AT_ONCE) {
+                    ahead.next = Some([key, &[0]].concat());
+                    break;
+                }
+                cursor.step()?;
+            }
+        }
+        let in_batch = self
+            .dedup
+            .range::<[u8], _>((Bound::Included(front.as_ref()), Bound::Unbounded))
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .find_map(|(key, value)| Some((key.clone(), value.clone()?)));
+        let first = in_batch.into_iter().chain(ahead.entries.front().cloned()).min();
         if let Some((key, _)) = &first {
-            self.dedup_fronts.insert(Bytes::copy_from_slice(prefix), key.clone());
+            self.dedup_fronts.insert(name, key.clone());
         }
         Ok(first)
     }
 
-    /// The first dedup entry at or after `from` whose key begins with `prefix`.
+    /// The first dedup entry at or after `from` whose key begins with `prefix`, sought anew.
+    #[cfg(test)]
     pub fn dedup_from(&self, prefix: &[u8], from: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         let from = from.max(prefix);
         let in_batch = self
@@ -463,8 +507,8 @@ impl<'a> WriteSession<'a> {
         self.batch.put(self.families.meta, &schema::blob_cell(name), &value);
     }
 
-    /// Adds records to the batch in the order of their keys. `RocksDB` finds the place of each from that
-    /// of the one before, which takes half as long as to look for it anew.
+    /// Adds records and dedup entries to the batch in the order of their keys. `RocksDB` finds the place of
+    /// each from that of the one before, which takes half as long as to look for it anew.
     fn add_in_order(&mut self) {
         let scratch = &mut self.scratch;
         for (key, record) in &self.records {
@@ -477,6 +521,12 @@ impl<'a> WriteSession<'a> {
                 self.batch.put(self.families.current, key, scratch);
             }
         }
+        for (key, value) in &self.dedup {
+            match value {
+                Some(value) => self.batch.put(self.families.dedup, key, value),
+                None => self.batch.delete(self.families.dedup, key),
+            }
+        }
     }
 
     /// Makes the batch visible: all of it, and then its revision and hash. It
@@ -487,7 +537,7 @@ impl<'a> WriteSession<'a> {
     /// written: every later commit answers [`StorageError::Poisoned`].
     pub fn commit(mut self) -> Result<Committed, StorageError> {
         self.quotas.add_to(&mut self.batch, self.families.meta);
-        if self.batch.is_empty() {
+        if self.is_untouched() {
             return Ok(Committed::default());
         }
         self.add_in_order();

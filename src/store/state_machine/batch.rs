@@ -203,8 +203,8 @@ impl StateMachineStore {
     }
 }
 
-/// True if applying the entries may take long: unless they are few small writes. A transaction, the
-/// end of a lease or an idempotency key may cost many reads and writes.
+/// True if applying the entries may take long: unless they are few small writes. A transaction or the
+/// end of a lease may cost many reads and writes.
 pub(in crate::store) fn is_large(batch: &[EntryResponder<TypeConfig>]) -> bool {
     let writes = |(entry, _): &EntryResponder<TypeConfig>| match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.small_writes().unwrap_or(LARGE_BATCH_WRITES),

@@ -87,7 +87,7 @@ fn changes_of_rules() -> impl Strategy<Value = AccessChange> {
 fn small_writes() -> impl Strategy<Value = Vec<Command>> {
     let is_small = |command: &Command| matches!(command.write, Write::Put { .. } | Write::Delete { .. });
     let small = commands().prop_filter("small writes share entries", is_small);
-    vec(small.prop_map(|command| Command { idempotency: None, ..command }), 2..20)
+    vec(small, 2..20)
 }
 
 #[derive(Debug, Clone)]
@@ -339,10 +339,10 @@ fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
         Command::put("k", "v").only_if(Condition::ModRevision(7)),
         Command::delete("k"),
         Command::of(Write::Txn(Txn::default())),
-    ];
-    let large = [
         Command { idempotency: Some(token.clone()), ..Command::put("k", "v") },
         Command { idempotency: Some(token), ..Command::delete("k").only_if(Condition::ModRevision(7)) },
+    ];
+    let large = [
         Command::put("k", vec![0; 1 << 20]),
         Command::of(Write::Txn(Txn::of(Op::Range(RangeRequest::of(KeyRange::From(Bytes::new())))))),
         Command::of(Write::LeaseRevoke { id: 1 }),
