@@ -1,9 +1,14 @@
 //! A write that is sent twice under one token happens once.
 
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+use futures_util::future::join_all;
+use kvorum_client::{Client, Operation, Range, Txn};
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::http::Answer;
+use crate::support::{PATIENCE, eventually};
 
 async fn put_once(cluster: &TestCluster, through: u64, token: &str, value: &str) -> Answer {
     let headers = [("idempotency-key", token)];
@@ -69,4 +74,43 @@ async fn another_write_under_a_used_key_is_refused() {
     let deleted = cluster.http.call("POST", cluster.addr(2), "/write", &headers, body).await;
     deleted.error(409, "idempotency_mismatch");
     assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("v"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writers_of_the_rust_client_hear_nothing_of_a_killed_leader_and_write_nothing_twice() {
+    let mut cluster = Builder::new().form(3).await;
+    let leader = cluster.leader().await;
+    let before = cluster.settle().await.revision;
+    // The leader first, so that their own connections break. The time limit is for a busy machine.
+    let mut endpoints = cluster.addrs();
+    endpoints.sort_by_key(|addr| addr != cluster.addr(leader));
+    let (written, is_over) = (AtomicI64::new(0), AtomicBool::new(false));
+    let write = async |writer: usize| {
+        let client = Client::builder().endpoints(&endpoints).timeout(PATIENCE).build().unwrap();
+        let key = format!("writer/{writer}");
+        let txn = Txn::new().then(Operation::put(&key, "2")).then(Operation::get(Range::key(&key)));
+        while !is_over.load(Ordering::Relaxed) {
+            assert!(client.put(&key, "1").await.unwrap().created);
+            client.txn(&txn).await.unwrap();
+            assert_eq!(client.delete(&key).await.unwrap().deleted, 1);
+            written.fetch_add(3, Ordering::Relaxed);
+        }
+    };
+    let go_on = async || {
+        let wanted = written.load(Ordering::Relaxed) + 100;
+        eventually("the writers go on", async || {
+            let now = written.load(Ordering::Relaxed);
+            if now >= wanted { Ok(()) } else { Err(format!("{now} of {wanted}")) }
+        })
+        .await;
+    };
+    tokio::join!(join_all((0..8).map(write)), async {
+        go_on().await;
+        cluster.node(leader).kill();
+        go_on().await;
+        is_over.store(true, Ordering::Relaxed);
+    });
+    // Each write that happens takes one revision.
+    cluster.node(leader).start().await;
+    assert_eq!(cluster.settle().await.revision, before + written.into_inner());
 }

@@ -148,12 +148,12 @@ impl Failure {
         self
     }
 
-    /// The failure of a write that has the idempotency key `token`.
-    pub(crate) fn of_write(error: Error, token: &str) -> Self {
+    /// The failure of a command that takes `--idempotency-key`.
+    pub(crate) fn of_write(error: Error) -> Self {
+        let Error::OutcomeUnknown { idempotency_key: Some(key), .. } = &error else { return error.into() };
         let hint =
-            format!("repeat it with --idempotency-key {token}: it then happens once, whatever became of it");
-        let is_unknown = matches!(error, Error::OutcomeUnknown { .. });
-        Self::hinted(error, is_unknown.then_some(hint))
+            format!("repeat it with --idempotency-key {key}: it then happens once, whatever became of it");
+        Self::from(error).hint(hint)
     }
 
     /// Whether it is that of a write which may have happened.
@@ -334,12 +334,12 @@ mod tests {
             (Error::Unavailable { message: message() }, Exit::Unavailable),
             (Error::Transport { message: message(), tls: None }, Exit::Unavailable),
             (Error::Timeout { message: message(), details: Map::new() }, Exit::Unavailable),
-            (Error::OutcomeUnknown { message: message() }, Exit::Unavailable),
+            (Error::OutcomeUnknown { message: message(), idempotency_key: None }, Exit::Unavailable),
             (Error::LeaseLost { message: message() }, Exit::LeaseLost),
             (
                 Error::BatchStopped {
                     completed: 4,
-                    cause: Box::new(Error::OutcomeUnknown { message: message() }),
+                    cause: Box::new(Error::OutcomeUnknown { message: message(), idempotency_key: None }),
                 },
                 Exit::Unavailable,
             ),

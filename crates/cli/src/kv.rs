@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{
     Client, Condition, DeleteOptions, Deleted, Error, Found, GetOptions, Item, Operation, OperationResult,
-    PutOptions, Range, Txn, TxnOptions, Written, new_idempotency_key,
+    PutOptions, Range, Txn, TxnOptions, Written,
 };
 use serde_json::json;
 
@@ -123,15 +123,14 @@ fn condition(absent: bool, exists: bool, revision: Option<i64>) -> Option<Condit
 
 pub(crate) async fn put(args: PutArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let token = args.idempotency_key.unwrap_or_else(new_idempotency_key);
     let options = PutOptions {
         condition: condition(args.if_absent, args.if_exists, args.if_revision),
-        idempotency_key: Some(token.clone()),
+        idempotency_key: args.idempotency_key,
         lease: args.lease,
     };
     let value = value(args.value, args.file.as_deref(), io)?;
     let key = bytes(args.key);
-    let done = client.put(&key, value, options).await.map_err(|error| Failure::of_write(error, &token))?;
+    let done = client.put_with(&key, value, options).await.map_err(Failure::of_write)?;
     let Written { revision, created, version } = done;
     let what = if created { "created".to_owned() } else { format!("version {version}") };
     let (text, json) = (format!("revision {revision} ({what})"), Object::new(json!(done)).bytes("key", &key));
@@ -151,7 +150,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = GetOptions { revision: args.revision, consistency: args.consistency.into() };
     let key = bytes(args.key);
-    let Some(found) = client.get(&key, options).await? else {
+    let Some(found) = client.get_with(&key, options).await? else {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
         let message = format!("key \"{}\" does not exist{at}", escape(&key));
         return Err(Failure::new(Exit::NotFound, "not_found", message));
@@ -183,15 +182,14 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let key = bytes(args.key);
-    let token = args.idempotency_key.unwrap_or_else(new_idempotency_key);
     let done = if args.prefix {
-        delete_prefix(&client, &key, &token).await
+        delete_prefix(&client, &key, args.idempotency_key).await
     } else {
         let condition = condition(false, args.if_exists, args.if_revision);
-        let options = DeleteOptions { condition, idempotency_key: Some(token.clone()) };
-        client.delete(&key, options).await
+        let options = DeleteOptions { condition, idempotency_key: args.idempotency_key };
+        client.delete_with(&key, options).await
     };
-    let Deleted { revision, deleted } = done.map_err(|error| Failure::of_write(error, &token))?;
+    let Deleted { revision, deleted } = done.map_err(Failure::of_write)?;
     let name = if args.prefix { "prefix" } else { "key" };
     let text = format!("deleted {deleted} (revision {revision})");
     let json = Object::new(json!({ "revision": revision, "deleted": deleted })).bytes(name, &key);
@@ -204,10 +202,14 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 }
 
 /// Deletes all keys that begin with `prefix`, as one write.
-async fn delete_prefix(client: &Client, prefix: &Bytes, token: &str) -> Result<Deleted, Error> {
+async fn delete_prefix(
+    client: &Client,
+    prefix: &Bytes,
+    idempotency_key: Option<String>,
+) -> Result<Deleted, Error> {
     let txn = Txn::new().then(Operation::delete(Range::Prefix(prefix.clone())));
-    let options = TxnOptions { idempotency_key: Some(token.to_owned()), ..TxnOptions::default() };
-    let answer = client.txn(&txn, options).await?;
+    let options = TxnOptions { idempotency_key, ..TxnOptions::default() };
+    let answer = client.txn_with(&txn, options).await?;
     let deleted = answer.results.iter().map(|result| match result {
         OperationResult::Delete { deleted, .. } => *deleted,
         OperationResult::Put { .. } | OperationResult::Get { .. } | OperationResult::Txn { .. } => 0,

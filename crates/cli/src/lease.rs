@@ -1,5 +1,7 @@
 //! `lease`: grants, renews, shows and revokes leases.
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use kvorum_client::{Error, Lease, LeaseStatus};
 use serde_json::json;
@@ -94,7 +96,11 @@ impl LeaseAction {
 pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         LeaseAction::Grant { ttl, id, client } => {
-            let lease = client.client()?.lease_grant(ttl, id).await?;
+            let (client, ttl) = (client.client()?, Duration::from_secs(ttl.unsigned_abs()));
+            let lease = match id {
+                Some(id) => client.lease_grant_with_id(ttl, id).await?,
+                None => client.lease_grant(ttl).await?,
+            };
             print_lease(&lease, &lease.id.to_string(), io)
         }
         LeaseAction::Revoke { id, client } => {

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use futures_util::TryStreamExt as _;
 use kvorum_client::{Client, Count, ListOptions, Range};
 use serde_json::json;
 
@@ -120,7 +121,7 @@ async fn table(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result
     let keys_only = options.keys_only;
     let mut scan = client.scan(options);
     let mut rows = Vec::new();
-    while let Some(item) = scan.next().await? {
+    while let Some(item) = scan.try_next().await? {
         let mut row = vec![escape(&item.key)];
         if !keys_only {
             row.push(item.value.as_deref().map(cell).unwrap_or_default());

@@ -8,7 +8,7 @@ mod clauses;
 use std::path::PathBuf;
 
 use clap::Args;
-use kvorum_client::{OperationResult, TxnOptions, new_idempotency_key};
+use kvorum_client::{OperationResult, TxnOptions};
 use serde::de::IgnoredAny;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
@@ -59,10 +59,9 @@ pub struct TxnArgs {
 
 pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let token = args.idempotency_key.unwrap_or_else(new_idempotency_key);
-    let options = TxnOptions { idempotency_key: Some(token.clone()), consistency: args.consistency.into() };
+    let options = TxnOptions { idempotency_key: args.idempotency_key, consistency: args.consistency.into() };
     let answer = match &args.file {
-        None => client.txn(&args.clauses.txn, options).await,
+        None => client.txn_with(&args.clauses.txn, options).await,
         Some(path) => {
             let document = read_document(path, io)?;
             // The cluster judges its content.
@@ -72,7 +71,7 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             client.txn_document(document, options).await
         }
     };
-    let answer = answer.map_err(|error| Failure::of_write(error, &token))?;
+    let answer = answer.map_err(Failure::of_write)?;
     match io.format {
         Format::Json => {
             io.out.write_all(answer.document())?;

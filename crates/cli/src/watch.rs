@@ -78,7 +78,7 @@ pub(crate) async fn watch(args: WatchArgs, io: &mut Io<'_>) -> Result<(), Failur
     let options = WatchOptions { range, from_revision: args.from_revision, previous: args.previous, only };
     let mut watch = client.watch(options);
     loop {
-        match watch.next().await {
+        match watch.message().await {
             Ok(WatchMessage::Created { revision }) if !io.is_json() => {
                 io.note(&format!("watching what follows revision {revision}"));
             }

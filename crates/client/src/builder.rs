@@ -34,6 +34,7 @@ pub struct Client {
     pub(crate) credentials: Credentials,
     pub(crate) timeout: Duration,
     pub(crate) patience: Duration,
+    pub(crate) repeats_writes: bool,
 }
 
 impl Client {
@@ -117,6 +118,7 @@ pub struct Builder {
     tls: Option<Tls>,
     timeout: Option<Duration>,
     patience: Option<Duration>,
+    repeats_writes: Option<bool>,
 }
 
 impl Builder {
@@ -181,7 +183,8 @@ impl Builder {
     }
 
     /// How long a call may take, retries and waiting included; [`DEFAULT_TIMEOUT`]
-    /// unless given.
+    /// unless given. Keep it below the nodes' `idempotency_ttl_ms`, ten minutes by default: a write that is
+    /// repeated later than that is taken for a new one.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -193,6 +196,15 @@ impl Builder {
     #[must_use]
     pub fn patience_when_unreachable(mut self, patience: Duration) -> Self {
         self.patience = Some(patience);
+        self
+    }
+
+    /// Whether puts, deletes and transactions get an idempotency key, with which they are sent again when
+    /// their answer is lost; they do unless this says otherwise. Without one the nodes have nothing to
+    /// remember, and each write that a failing node interrupts ends as [`Error::OutcomeUnknown`].
+    #[must_use]
+    pub fn repeat_writes(mut self, repeats: bool) -> Self {
+        self.repeats_writes = Some(repeats);
         self
     }
 
@@ -242,6 +254,7 @@ impl Builder {
             credentials,
             timeout,
             patience: self.patience.unwrap_or(Duration::MAX),
+            repeats_writes: self.repeats_writes.unwrap_or(true),
         })
     }
 }

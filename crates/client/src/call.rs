@@ -30,6 +30,9 @@ pub(crate) const SHORTEST_ATTEMPT: Duration = Duration::from_millis(500);
 /// Tells a node how many milliseconds its answer is waited for.
 const TIMEOUT: HeaderName = HeaderName::from_static("x-kvorum-timeout-ms");
 
+/// Lets the cluster recognise a write that it has carried out already.
+pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
 /// The effect of a call, which decides whether it may be carried out twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -102,12 +105,6 @@ impl Call {
     /// A body that is JSON already, byte by byte.
     pub(crate) fn document(self, json: Bytes) -> Self {
         self.header(CONTENT_TYPE, HeaderValue::from_static("application/json")).body(json)
-    }
-
-    /// The same call, when more is known about what it does.
-    pub(crate) fn with_effect(mut self, effect: Effect) -> Self {
-        self.effect = effect;
-        self
     }
 
     /// The same call, for which other credentials are shown.
@@ -232,9 +229,13 @@ impl Trail {
         };
     }
 
-    fn error(&mut self) -> Error {
+    fn error(&mut self, call: &Call) -> Error {
         if let Some(message) = &self.doubt {
-            return Error::OutcomeUnknown { message: message.clone() };
+            let key = call.headers.get(IDEMPOTENCY_KEY).and_then(|key| key.to_str().ok());
+            return Error::OutcomeUnknown {
+                message: message.clone(),
+                idempotency_key: key.map(str::to_owned),
+            };
         }
         self.last.take().unwrap_or_else(|| Error::Transport {
             message: format!("no endpoint can be reached: {}", self.unreachable.join("; ")),
@@ -320,7 +321,7 @@ impl Client {
                             trail.doubt = Some(error.to_string());
                         }
                         if !call.effect.may_repeat_when_lost() {
-                            return Err(trail.error());
+                            return Err(trail.error(call));
                         }
                         trail.note(error, retry_after);
                     }
@@ -331,7 +332,7 @@ impl Client {
             let too_late = wait + call.effect.worth_trying() >= remaining;
             // No other moment brings back what is damaged, but other nodes may have it.
             if trail.damaged == count || trail.outside == count {
-                return Err(trail.error());
+                return Err(trail.error(call));
             }
             if trail.foreign == count {
                 // It has taken the place of the one that was known.
@@ -348,7 +349,7 @@ impl Client {
                     // The caller is told that there is another cluster, and goes over to it by the next call.
                     self.allegiance.forget();
                 }
-                return Err(trail.error());
+                return Err(trail.error(call));
             }
             tokio::time::sleep(wait).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -511,7 +512,7 @@ fn silent<T>(call: &Call, endpoint: &Endpoint, limit: Duration) -> Attempt<T> {
 fn unknown(what: &str) -> Error {
     let message =
         format!("{what}; the outcome is unknown, and the write may still commit: read before writing again");
-    Error::OutcomeUnknown { message }
+    Error::unknown(message)
 }
 
 /// Judges an answer that is not 2xx.
@@ -548,7 +549,7 @@ fn stopped<T>(attempt: Attempt<T>, completed: u64) -> Attempt<T> {
         | Attempt::Refused { error: cause, .. }
         | Attempt::Lost { error: cause @ Error::OutcomeUnknown { .. }, .. } => cause,
         Attempt::Lost { error, .. } => {
-            Error::OutcomeUnknown { message: format!("{error}; of what follows, the outcome is unknown") }
+            Error::unknown(format!("{error}; of what follows, the outcome is unknown"))
         }
     };
     Attempt::Final(Error::BatchStopped { completed, cause: Box::new(cause) })
@@ -573,7 +574,7 @@ fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Dur
         }),
         // Certainly not carried out, and no other node would; it ends by an operator's hand.
         "no_space" | "quota_exceeded" | "corrupt" => Attempt::Final(parts.refusal(status)),
-        "outcome_unknown" => Attempt::Lost { error: Error::OutcomeUnknown { message }, retry_after },
+        "outcome_unknown" => Attempt::Lost { error: Error::unknown(message), retry_after },
         "timeout" => {
             let error = Error::Timeout { message, details: parts.details };
             // A write is not answered with this code: it is an operation of the

@@ -77,11 +77,13 @@ pub enum Error {
         details: Map<String, Value>,
     },
     /// A write was sent, and whether it takes effect cannot be known. Read the
-    /// key, or repeat the write with an idempotency key.
+    /// key, or repeat the write with its idempotency key.
     #[error("{message}")]
     OutcomeUnknown {
         /// The fate of the request.
         message: String,
+        /// The key that the write had, if any. Sent again with it, the write happens once.
+        idempotency_key: Option<String>,
     },
     /// A batch ended midway: what was completed stays.
     #[error("{cause}")]
@@ -110,6 +112,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// The error of a write that may have happened.
+    pub(crate) fn unknown(message: String) -> Self {
+        Self::OutcomeUnknown { message, idempotency_key: None }
+    }
+
     /// A stable machine-readable code: the cluster's own, or one of
     /// `invalid_input`, `unreachable`, `lease_lost` and `protocol` for what the
     /// client found.

@@ -49,7 +49,13 @@ pub enum Agreement {
     /// The last one that it had by then.
     Revision(i64),
     /// No member's notes reach back so far.
-    Unknown,
+    Unknown {
+        /// The oldest moment that one of them knows and can still read: its revision, and its time in
+        /// milliseconds of Unix time.
+        oldest: Option<(i64, u64)>,
+        /// True if the cluster began empty, at revision 1, and nothing has been compacted since.
+        began_empty: bool,
+    },
     /// Members say different things, of which none has a majority: the clock of one was wrong, or one was
     /// down. Each with the last revision that it had by then.
     Disputed(Vec<(u64, i64)>),
@@ -85,35 +91,39 @@ impl Client {
     /// Each member has noted what it had itself, by its own clock, and may have been down at that time. So
     /// all are asked that can be reached, and most of those that know have to agree.
     pub async fn revision_at(&self, time_ms: u64) -> Result<Agreement, Error> {
-        let mut told = Vec::new();
+        let (mut told, mut beginnings) = (Vec::new(), Vec::new());
         for member in self.members().await?.members {
             let addr = member.status.as_ref().and_then(addr_for_clients);
             let Some(Ok(node)) = addr.map(|addr| self.only(&addr)) else { continue };
             let node = node.with_timeout(self.timeout.min(ONE_MEMBER));
-            if let Ok(Some(noted)) = node.noted_around(time_ms).await {
-                told.push((member.id, noted));
+            let Ok(noted) = node.moment("at", time_ms).await else { continue };
+            beginnings.extend(noted.oldest);
+            if let Some(first) = noted.revision
+                && let Ok(last) = node.last_around(time_ms, first).await
+            {
+                told.push((member.id, (first, last)));
             }
         }
         if told.is_empty() {
             // Members may be known by addresses that lead nowhere from here.
-            let noted = self.moment("at", time_ms).await?.revision;
-            return Ok(noted.map_or(Agreement::Unknown, Agreement::Revision));
+            let noted = self.moment("at", time_ms).await?;
+            beginnings.extend(noted.oldest);
+            return Ok(noted.revision.map_or_else(|| unknown(&beginnings), Agreement::Revision));
         }
         Ok(agreed(&told))
     }
 
-    /// The revisions that were there at a time for all that a node has noted, the first and the last.
-    async fn noted_around(&self, time_ms: u64) -> Result<Option<(i64, i64)>, Error> {
-        let Some(first) = self.moment("at", time_ms).await?.revision else { return Ok(None) };
+    /// The last revision that may have been there at a time for which a node has noted `first`.
+    async fn last_around(&self, time_ms: u64, first: i64) -> Result<i64, Error> {
         let now_ms = now_ms();
         let age_ms = now_ms.saturating_sub(time_ms);
         let later_ms = time_ms.saturating_add(BETWEEN_NOTES_MS + age_ms / FINENESS);
         if later_ms >= now_ms {
             // The last revisions may not be noted yet.
-            return Ok(Some((first, i64::MAX)));
+            return Ok(i64::MAX);
         }
         let last = self.moment("at", later_ms).await?.revision;
-        Ok(Some((first, last.unwrap_or(first).max(first))))
+        Ok(last.unwrap_or(first).max(first))
     }
 
     /// When `revision` was made, in milliseconds of Unix time, if the node that answers has noted it.
@@ -127,7 +137,7 @@ impl Client {
     }
 }
 
-fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -144,6 +154,13 @@ fn agreed(told: &[(u64, (i64, i64))]) -> Agreement {
     }
 }
 
+/// How far back the members know, none of which knows the time that was asked for.
+fn unknown(beginnings: &[OldestBody]) -> Agreement {
+    let known = beginnings.iter().filter_map(|told| told.revision.zip(told.time_ms));
+    let began_empty = !beginnings.is_empty() && beginnings.iter().all(|told| told.began_empty);
+    Agreement::Unknown { oldest: known.min_by_key(|(_, time_ms)| *time_ms), began_empty }
+}
+
 /// The address at which clients reach a node: the host by which members know it, and the port of its API.
 fn addr_for_clients(status: &NodeStatus) -> Option<String> {
     let (host, _) = status.addr.rsplit_once(':')?;
@@ -155,6 +172,14 @@ fn addr_for_clients(status: &NodeStatus) -> Option<String> {
 struct MomentBody {
     revision: Option<i64>,
     time_ms: Option<u64>,
+    oldest: Option<OldestBody>,
+}
+
+#[derive(Debug, Deserialize)]
+struct OldestBody {
+    revision: Option<i64>,
+    time_ms: Option<u64>,
+    began_empty: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -283,6 +308,9 @@ mod tests {
         let disputed = Agreement::Disputed(vec![(1, 9), (3, 20)]);
         assert_eq!(client(&node).revision_at(5_000).await.unwrap(), disputed);
         let node = noted(None, Vec::new()).await;
-        assert_eq!(client(&node).revision_at(5_000).await.unwrap(), Agreement::Unknown);
+        assert_eq!(
+            client(&node).revision_at(5_000).await.unwrap(),
+            Agreement::Unknown { oldest: None, began_empty: false }
+        );
     }
 }

@@ -30,6 +30,13 @@ pub struct Item {
     pub lease: Option<i64>,
 }
 
+impl Item {
+    /// The value; empty if only keys were asked for.
+    pub fn value(&self) -> &[u8] {
+        self.value.as_deref().unwrap_or_default()
+    }
+}
+
 /// An item of a JSON answer.
 #[derive(Debug, Deserialize)]
 struct ItemBody {

@@ -4,10 +4,11 @@ use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
 use bytes::Bytes;
 use reqwest::Method;
-use reqwest::header::{HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use reqwest::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Call, Effect};
+use crate::call::{Call, Effect, IDEMPOTENCY_KEY};
+use crate::history::now_ms;
 use crate::query::encode;
 use crate::{Client, Error};
 
@@ -52,8 +53,8 @@ impl Consistency {
 pub struct PutOptions {
     /// The condition for the write to happen.
     pub condition: Option<Condition>,
-    /// A token of 1 to 256 visible ASCII bytes, unique to this write, that lets
-    /// it be repeated without being applied twice.
+    /// A token of 1 to 256 visible ASCII bytes, unique to this write, that lets it be repeated without being
+    /// applied twice. The client makes one unless it is given; give one to repeat a write across calls.
     pub idempotency_key: Option<String>,
     /// The lease to attach the key to.
     pub lease: Option<i64>,
@@ -115,27 +116,40 @@ pub struct Found {
 }
 
 impl Client {
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value`. If the answer is lost, the write is sent again, and happens once.
     ///
     /// # Errors
-    /// `ConditionFailed` if the condition does not hold, `OutcomeUnknown` if the
-    /// write was sent and no definite answer came.
-    pub async fn put(
+    /// `OutcomeUnknown` if the write was sent and no definite answer came within the time limit.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<Written, Error> {
+        self.put_with(key, value, PutOptions::default()).await
+    }
+
+    /// Sets `key` to `value` under a condition, or with a lease.
+    ///
+    /// # Errors
+    /// As for [`Self::put`]; `ConditionFailed` if the condition does not hold.
+    pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         options: PutOptions,
     ) -> Result<Written, Error> {
         let path = key_path(key.as_ref())?;
-        let call = write_call(Method::PUT, path, options.idempotency_key.as_deref(), options.condition)?;
+        let call =
+            write_call(Method::PUT, path, self.key_of_write(options.idempotency_key), options.condition)?;
         self.execute(&call.parameter("lease", options.lease).body(value.into())).await?.json()
     }
 
-    /// Reads `key`; `None` if it does not exist (at that revision).
+    /// Reads `key`, with every write that was acknowledged before; `None` if it does not exist.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
+        self.get_with(key, GetOptions::default()).await
+    }
+
+    /// Reads `key` at a past revision, or less fresh; `None` if it does not exist there.
     ///
     /// # Errors
     /// `Api` with code `compacted` or `future_revision` if the revision cannot be read.
-    pub async fn get(&self, key: impl AsRef<[u8]>, options: GetOptions) -> Result<Option<Found>, Error> {
+    pub async fn get_with(&self, key: impl AsRef<[u8]>, options: GetOptions) -> Result<Option<Found>, Error> {
         let call = Call::read(key_path(key.as_ref())?).parameter("revision", options.revision);
         let answer = match self.execute(&options.consistency.add_to(call)).await {
             Ok(answer) => answer,
@@ -157,20 +171,34 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Self::put`].
-    pub async fn delete(&self, key: impl AsRef<[u8]>, options: DeleteOptions) -> Result<Deleted, Error> {
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deleted, Error> {
+        self.delete_with(key, DeleteOptions::default()).await
+    }
+
+    /// Removes `key` under a condition.
+    ///
+    /// # Errors
+    /// As for [`Self::put_with`].
+    pub async fn delete_with(&self, key: impl AsRef<[u8]>, options: DeleteOptions) -> Result<Deleted, Error> {
         if options.condition == Some(Condition::Absent) {
             return Err(Error::InvalidInput("deleting only what is absent can never do anything".to_owned()));
         }
         let path = key_path(key.as_ref())?;
-        let call = write_call(Method::DELETE, path, options.idempotency_key.as_deref(), options.condition)?;
+        let call =
+            write_call(Method::DELETE, path, self.key_of_write(options.idempotency_key), options.condition)?;
         self.execute(&call).await?.json()
+    }
+
+    /// The idempotency key of a write: the caller's, or else a new one unless writes are sent only once.
+    pub(crate) fn key_of_write(&self, given: Option<String>) -> Option<String> {
+        given.or_else(|| self.repeats_writes.then(new_idempotency_key))
     }
 }
 
 fn write_call(
     method: Method,
     path: String,
-    token: Option<&str>,
+    token: Option<String>,
     condition: Option<Condition>,
 ) -> Result<Call, Error> {
     let call = keyed_call(method, path, token)?;
@@ -188,23 +216,24 @@ fn write_call(
 }
 
 /// A write that can be repeated if it carries an idempotency key.
-pub(crate) fn keyed_call(method: Method, path: String, token: Option<&str>) -> Result<Call, Error> {
+pub(crate) fn keyed_call(method: Method, path: String, token: Option<String>) -> Result<Call, Error> {
     let Some(token) = token else { return Ok(Call::new(method, path, Effect::Write)) };
     let fits = (1..=LONGEST_IDEMPOTENCY_KEY).contains(&token.len()) && token.trim() == token;
-    let value = HeaderValue::from_str(token).ok().filter(|_| fits).ok_or_else(|| {
+    let value = HeaderValue::from_str(&token).ok().filter(|_| fits).ok_or_else(|| {
         Error::InvalidInput(format!(
             "the idempotency key must be 1 to {LONGEST_IDEMPOTENCY_KEY} visible ASCII bytes"
         ))
     })?;
     let call = Call::new(method, path, Effect::RepeatableWrite);
-    Ok(call.header(HeaderName::from_static("idempotency-key"), value))
+    Ok(call.header(IDEMPOTENCY_KEY, value))
 }
 
-/// An idempotency key that no other write has.
+/// An idempotency key that no other write has: the time, and 80 random bits. Keys that come in the order of
+/// time are cheaper for nodes to remember and to forget.
 pub fn new_idempotency_key() -> String {
     // The keys of the standard library's hashes come from the system's randomness.
     let random = || RandomState::new().build_hasher().finish();
-    format!("{:016x}{:016x}", random(), random())
+    format!("{:012x}{:04x}{:016x}", now_ms(), random() as u16, random())
 }
 
 fn key_path(key: &[u8]) -> Result<String, Error> {

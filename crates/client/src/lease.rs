@@ -4,6 +4,8 @@
 //! because nobody renewed it in time. Times are whole seconds, as the cluster
 //! counts them.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use reqwest::Method;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -59,20 +61,25 @@ pub struct Revoked {
 }
 
 impl Client {
-    /// Grants a lease of `ttl` seconds; the cluster may make it longer. It chooses
-    /// the id unless one is given.
+    /// Grants a lease of `ttl`, rounded up to whole seconds; the cluster may make it longer.
     ///
-    /// Without an id a grant whose answer is lost is repeated: the first lease, if
-    /// there is one, ends by itself.
+    /// A grant whose answer is lost is repeated: the first lease, if there is one, ends by itself.
     ///
     /// # Errors
-    /// `Api` with code `lease_exists` or `lease_ttl_too_large`.
-    pub async fn lease_grant(&self, ttl: i64, id: Option<i64>) -> Result<Lease, Error> {
-        let (effect, body) = match id {
-            None => (Effect::RepeatableWrite, json!({ "ttl": ttl })),
-            Some(id) => (Effect::Write, json!({ "ttl": ttl, "id": id })),
-        };
-        self.execute(&Call::new(Method::POST, "/v1/leases", effect).json(&body)).await?.json()
+    /// `Api` with code `lease_ttl_too_large`.
+    pub async fn lease_grant(&self, ttl: Duration) -> Result<Lease, Error> {
+        let call = Call::new(Method::POST, "/v1/leases", Effect::RepeatableWrite);
+        self.execute(&call.json(&json!({ "ttl": seconds(ttl) }))).await?.json()
+    }
+
+    /// Grants a lease with an id of the caller's choice. It is sent once, because a second attempt could not
+    /// tell its own lease from somebody else's.
+    ///
+    /// # Errors
+    /// As for [`Self::lease_grant`]; `Api` with code `lease_exists`; `OutcomeUnknown` if the answer is lost.
+    pub async fn lease_grant_with_id(&self, ttl: Duration, id: i64) -> Result<Lease, Error> {
+        let call = Call::new(Method::POST, "/v1/leases", Effect::Write);
+        self.execute(&call.json(&json!({ "ttl": seconds(ttl), "id": id }))).await?.json()
     }
 
     /// Renews a lease: it lives its whole time again.
@@ -118,6 +125,11 @@ impl Client {
     }
 }
 
+/// A time to live as the cluster counts it: never less than was asked for, and at least a second.
+fn seconds(ttl: Duration) -> i64 {
+    i64::try_from(ttl.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX).max(1)
+}
+
 /// Reads a list of objects, of which each has a key.
 fn read_keys<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Bytes>>, D::Error> {
     #[derive(Deserialize)]
@@ -154,8 +166,11 @@ mod tests {
             Step::reply(200, r#"{"revision":6,"revoked":7}"#),
         ];
         let (node, client) = node(steps).await;
-        assert_eq!(client.lease_grant(30, None).await.unwrap(), Lease { revision: 5, id: 7, ttl: 30 });
-        client.lease_grant(30, Some(9)).await.unwrap();
+        assert_eq!(
+            client.lease_grant(Duration::from_secs(30)).await.unwrap(),
+            Lease { revision: 5, id: 7, ttl: 30 }
+        );
+        client.lease_grant_with_id(Duration::from_millis(29_001), 9).await.unwrap();
         client.lease_keep_alive(7).await.unwrap();
         assert_eq!(client.leases().await.unwrap().leases, [7, 9]);
         assert_eq!(client.lease_revoke(7).await.unwrap(), Revoked { revision: 6, revoked: 7 });
@@ -186,10 +201,10 @@ mod tests {
     async fn a_lost_grant_is_repeated_only_if_the_cluster_chooses_the_id() {
         let granted = || Step::reply(201, r#"{"revision":5,"id":7,"ttl":30}"#);
         let (first, client) = node([Step::Close, granted()]).await;
-        client.lease_grant(30, None).await.unwrap();
+        client.lease_grant(Duration::from_secs(30)).await.unwrap();
         assert_eq!(first.requests().len(), 2);
         let (second, client) = node([Step::Close, granted()]).await;
-        let outcome = client.lease_grant(30, Some(7)).await;
+        let outcome = client.lease_grant_with_id(Duration::from_secs(30), 7).await;
         assert!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), "{outcome:?}");
         assert_eq!(second.requests().len(), 1);
     }

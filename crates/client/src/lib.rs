@@ -1,33 +1,6 @@
-//! A typed client for Kvorum's HTTP API.
+//! A typed client for Kvorum's HTTP API. It knows neither Raft nor how the cluster stores data.
 //!
-//! [`Client`] knows the addresses of some nodes; any of them takes any call. It
-//! stays with a node that answers, moves on when one does not, and repeats a
-//! call only when that cannot apply a write twice: reads always, writes when the
-//! cluster certainly did not carry them out, when they carry an idempotency key, or
-//! when doing them twice does no more than doing them once. A write whose fate it cannot know ends as [`Error::OutcomeUnknown`] and
-//! as nothing else.
-//!
-//! On top of the calls stand what lives longer than one: a [`Watch`] that goes on
-//! when its connection breaks, a lease that is kept alive ([`KeepAlive`], [`Session`]),
-//! and the locks and elections that rest on it.
-//!
-//! Where the cluster asks who calls, a client shows a user or a token ([`Builder::user`],
-//! [`Builder::token`]); users, roles and their rights are managed by calls too.
-//!
-//! It speaks HTTP, by [TLS](Builder::tls) or without, and knows neither Raft nor how the cluster
-//! stores data.
-//!
-//! ```no_run
-//! # async fn example() -> Result<(), kvorum_client::Error> {
-//! use kvorum_client::{Client, GetOptions, PutOptions};
-//!
-//! let client = Client::builder().endpoints(["127.0.0.1:21001", "127.0.0.1:21002"]).build()?;
-//! client.put("greeting", "hello", PutOptions::default()).await?;
-//! let found = client.get("greeting", GetOptions::default()).await?;
-//! assert!(found.is_some_and(|found| found.value == "hello"));
-//! # Ok(())
-//! # }
-//! ```
+#![doc = include_str!("../README.md")]
 
 mod access;
 mod alarm;

@@ -1,7 +1,13 @@
 //! Many keys: pages, cursors, counts.
 
 use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, Stream};
 use serde::Deserialize;
 
 use crate::call::Call;
@@ -70,12 +76,12 @@ impl Client {
     pub(crate) async fn revision_after(&self, settled: &str) -> Result<i64, Error> {
         let range = Range::key([0]);
         let counted = self.count(&ListOptions { range, ..ListOptions::default() }).await;
-        counted.map(|count| count.revision).map_err(|error| Error::OutcomeUnknown {
-            message: format!("{settled}, but at which revision cannot be read: {error}"),
+        counted.map(|count| count.revision).map_err(|error| {
+            Error::unknown(format!("{settled}, but at which revision cannot be read: {error}"))
         })
     }
 
-    /// All keys of the range at one revision, page by page.
+    /// All keys of the range at one revision, as a stream that reads them page by page.
     pub fn scan(&self, options: ListOptions) -> Scan {
         Scan {
             client: self.clone(),
@@ -85,6 +91,8 @@ impl Client {
             revision: None,
             more: true,
             waiting: VecDeque::new(),
+            asking: None,
+            has_failed: false,
         }
     }
 }
@@ -94,8 +102,7 @@ fn listing(options: &ListOptions) -> Call {
     options.consistency.add_to(call.parameter("revision", options.revision))
 }
 
-/// Follows the cursors of a listing. Holds one page at a time.
-#[derive(Debug)]
+/// The keys of a listing, as a [`Stream`] that ends after its first error. Holds one page at a time.
 pub struct Scan {
     client: Client,
     options: ListOptions,
@@ -104,33 +111,62 @@ pub struct Scan {
     left: Option<u64>,
     more: bool,
     waiting: VecDeque<Item>,
+    asking: Option<BoxFuture<'static, Result<Page, Error>>>,
+    /// The stream has told an error, and has ended.
+    has_failed: bool,
+}
+
+impl fmt::Debug for Scan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+impl Stream for Scan {
+    type Item = Result<Item, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
+        let filled = ready!(self.poll_fill(context));
+        self.has_failed = filled.is_err();
+        Poll::Ready(filled.map(|()| self.waiting.pop_front()).transpose())
+    }
 }
 
 impl Scan {
     /// The next page that has anything in it; `None` at the end.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Item>>, Error> {
-        if !self.waiting.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.waiting).into()));
-        }
-        while self.more && self.left != Some(0) {
-            let limit = self.left.map(|left| left.min(SCAN_PAGE_KEYS));
-            let options = ListOptions { limit, ..self.options.clone() };
-            let page = self.client.list(&options, self.cursor.as_deref()).await?;
+        poll_fn(|context| self.poll_fill(context)).await?;
+        Ok((!self.waiting.is_empty()).then(|| std::mem::take(&mut self.waiting).into()))
+    }
+
+    /// Reads pages until keys are waiting, or none are left.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        while self.waiting.is_empty() && self.more && self.left != Some(0) {
+            let asking = self.asking.get_or_insert_with(|| {
+                let limit = self.left.map(|left| left.min(SCAN_PAGE_KEYS));
+                let options = ListOptions { limit, ..self.options.clone() };
+                let (client, cursor) = (self.client.clone(), self.cursor.clone());
+                async move { client.list(&options, cursor.as_deref()).await }.boxed()
+            });
+            let answer = ready!(asking.poll_unpin(context));
+            self.asking = None;
+            let page = answer?;
             let stuck =
                 page.more && (page.cursor.is_none() || (page.cursor == self.cursor && page.items.is_empty()));
             if stuck {
-                let endpoint = self.client.preferred_endpoint();
-                return Err(strange(endpoint, "more keys are announced without a cursor that leads to them"));
+                let fault = "more keys are announced without a cursor that leads to them";
+                return Poll::Ready(Err(strange(self.client.preferred_endpoint(), fault)));
             }
             self.revision.get_or_insert(page.revision);
             self.more = page.more;
             self.cursor = page.cursor;
             self.left = self.left.map(|left| left.saturating_sub(page.items.len() as u64));
-            if !page.items.is_empty() {
-                return Ok(Some(page.items));
-            }
+            self.waiting = page.items.into();
         }
-        Ok(None)
+        Poll::Ready(Ok(()))
     }
 
     /// Lets the scan go on behind keys that no node can read, if these are why the last page failed with
@@ -140,15 +176,8 @@ impl Scan {
         let Some(cursor) = details.get("cursor").filter(|_| code == DAMAGED) else { return false };
         self.cursor = cursor.as_str().map(ToOwned::to_owned);
         self.more = self.cursor.is_some();
+        self.has_failed = false;
         true
-    }
-
-    /// The next key; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Item>, Error> {
-        if self.waiting.is_empty() {
-            self.waiting = self.next_page().await?.unwrap_or_default().into();
-        }
-        Ok(self.waiting.pop_front())
     }
 
     /// The revision that all pages reflect; known once a page has been read.

@@ -11,6 +11,7 @@
 //! that its key exists and that none before it does.
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 
 use crate::error::strange;
 use crate::{
@@ -139,7 +140,7 @@ impl Session {
         let mut scan = self.client().scan(ListOptions { range, keys_only: true, ..ListOptions::default() });
         let mut exists = false;
         let mut before: Option<Item> = None;
-        while let Some(item) = scan.next().await? {
+        while let Some(item) = scan.try_next().await? {
             if item.key == held.key {
                 exists = item.create_revision == held.revision;
             } else if item.create_revision < held.revision
@@ -164,7 +165,7 @@ impl Session {
             ..WatchOptions::default()
         });
         loop {
-            match watch.next().await {
+            match watch.message().await {
                 Ok(WatchMessage::Change { .. }) => return Ok(()),
                 Ok(WatchMessage::Created { .. } | WatchMessage::Progress { .. }) => {}
                 // The queue will tell if it was deleted in what is compacted.
@@ -259,7 +260,7 @@ impl Observer {
     /// does. It waits for as long as nothing changes.
     ///
     /// # Errors
-    /// As for [`crate::Watch::next`], except that after a compaction it goes on with
+    /// As for [`crate::Watch::message`], except that after a compaction it goes on with
     /// the present.
     ///
     /// # Cancel safety
@@ -284,7 +285,7 @@ impl Observer {
             let range = Range::Prefix(self.prefix.clone());
             let mut scan = self.client.scan(ListOptions { range: range.clone(), ..ListOptions::default() });
             let mut candidates = Vec::new();
-            while let Some(item) = scan.next().await? {
+            while let Some(item) = scan.try_next().await? {
                 candidates.push(item);
             }
             let from_revision = scan.revision().map(|revision| revision + 1);
@@ -292,7 +293,7 @@ impl Observer {
             self.following = Some(Following { candidates, watch });
             return Ok(());
         };
-        match following.watch.next().await {
+        match following.watch.message().await {
             Ok(WatchMessage::Change { events, .. }) => {
                 for event in events {
                     following.candidates.retain(|item| item.key != event.key());

@@ -112,7 +112,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::PutOptions;
 
     /// A node of `cluster`, which refuses what is meant for others.
     async fn node_of(cluster: &'static str) -> Scripted {
@@ -137,7 +136,7 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_written_where_endpoints_belong_to_two_clusters() {
         let (one, two) = (node_of("aa").await, node_of("bb").await);
-        let refused = client(&[&one, &two]).put("k", "v", PutOptions::default()).await.unwrap_err();
+        let refused = client(&[&one, &two]).put("k", "v").await.unwrap_err();
         assert!(matches!(&refused, Error::InvalidInput(message) if message.contains("to aa; ")), "{refused}");
         assert_eq!((writes(&one), writes(&two)), (0, 0));
     }
@@ -148,7 +147,7 @@ mod tests {
         let client = client(&[&other, &one]);
         // As if the other one had not been there when the client began.
         *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
-        client.put("k", "v", PutOptions::default()).await.unwrap();
+        client.put("k", "v").await.unwrap();
         assert_eq!((writes(&other), writes(&one)), (1, 1), "the first one refuses it");
     }
 
@@ -157,7 +156,7 @@ mod tests {
         let (one, two) = (node_of("bb").await, node_of("bb").await);
         let client = client(&[&one, &two]);
         *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
-        client.put("k", "v", PutOptions::default()).await.unwrap();
+        client.put("k", "v").await.unwrap();
         assert_eq!(client.allegiance.cluster().unwrap(), "bb");
     }
 }

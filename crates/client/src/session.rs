@@ -26,17 +26,16 @@ pub struct Session {
 }
 
 impl Client {
-    /// Grants a lease of `ttl`, in whole seconds and at least one, and keeps it
+    /// Grants a lease of `ttl`, rounded up to whole seconds, and keeps it
     /// alive. Needs a Tokio runtime.
     ///
     /// # Errors
     /// As for [`Client::lease_grant`]; `LeaseLost` if the grant took so long that the
     /// lease may have ended, and then it could not be renewed.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
-        let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
         // From before it is asked for: it is granted no earlier than that.
         let asked = Instant::now();
-        let granted = self.lease_grant(seconds, None).await?;
+        let granted = self.lease_grant(ttl).await?;
         let lease = granted.id;
         let mut keep_alive = KeepAlive::granted(self, &granted, asked);
         // The grant may have been tried for longer than the lease lives.

@@ -14,6 +14,8 @@ use crate::item::{insert_shorter, without_defaults};
 use crate::kv::{keyed_call, new_idempotency_key};
 use crate::{Client, Consistency, Error, Item, Range};
 
+const PATH: &str = "/v1/txn";
+
 /// How what a key has relates to what is compared with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Relation {
@@ -252,7 +254,7 @@ impl Txn {
     }
 
     /// The document that the API takes.
-    fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         let compares: Value = self.compares.iter().map(Compare::json).collect();
         let list = |operations: &[Operation]| operations.iter().map(Operation::json).collect::<Value>();
         let (then, otherwise) = (list(&self.then), list(&self.otherwise));
@@ -267,8 +269,7 @@ impl Txn {
 /// How to carry a transaction out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TxnOptions {
-    /// A token of 1 to 256 visible ASCII bytes, unique to this transaction, that
-    /// lets it be repeated without being applied twice.
+    /// As in [`PutOptions::idempotency_key`](crate::PutOptions::idempotency_key).
     pub idempotency_key: Option<String>,
     /// How fresh the answer must be, if the transaction only reads.
     pub consistency: Consistency,
@@ -333,16 +334,27 @@ pub enum OperationResult {
 }
 
 impl Client {
-    /// Carries a transaction out.
+    /// Carries a transaction out. If the answer is lost, it is sent again, and happens once.
     ///
     /// # Errors
     /// `Api` with code `duplicate_key`, `too_many_operations`, `lease_not_found`, …
     /// if it makes no sense, `OutcomeUnknown` if it was sent and no definite answer
     /// came. That a comparison does not hold is no error.
-    pub async fn txn(&self, txn: &Txn, options: TxnOptions) -> Result<TxnAnswer, Error> {
-        let reads = txn.only_reads();
-        let call = txn_call(&options)?.json(&txn.json());
-        self.carry_out(if reads { call.with_effect(Effect::Read) } else { call }).await
+    pub async fn txn(&self, txn: &Txn) -> Result<TxnAnswer, Error> {
+        self.txn_with(txn, TxnOptions::default()).await
+    }
+
+    /// Carries a transaction out with the caller's idempotency key, or reads less fresh.
+    ///
+    /// # Errors
+    /// As for [`Self::txn`].
+    pub async fn txn_with(&self, txn: &Txn, options: TxnOptions) -> Result<TxnAnswer, Error> {
+        let call = if txn.only_reads() {
+            options.consistency.add_to(Call::new(Method::POST, PATH, Effect::Read))
+        } else {
+            self.txn_call(options)?
+        };
+        self.carry_out(call.json(&txn.json())).await
     }
 
     /// Carries out a transaction that stands in a JSON document of the API's form. It
@@ -355,25 +367,25 @@ impl Client {
         document: impl Into<Bytes>,
         options: TxnOptions,
     ) -> Result<TxnAnswer, Error> {
-        self.carry_out(txn_call(&options)?.document(document.into())).await
+        self.carry_out(self.txn_call(options)?.document(document.into())).await
     }
 
-    /// A transaction that is repeated when its answer is lost. It has an idempotency
-    /// key, so that a copy which arrives when the keys have changed again does nothing.
+    /// A transaction that is repeated when its answer is lost, even by a client that sends its callers'
+    /// writes once. A copy which arrives when the keys have changed again does nothing.
     pub(crate) async fn repeatable_txn(&self, txn: &Txn) -> Result<TxnAnswer, Error> {
         let options = TxnOptions { idempotency_key: Some(new_idempotency_key()), ..TxnOptions::default() };
-        self.txn(txn, options).await
+        self.txn_with(txn, options).await
+    }
+
+    fn txn_call(&self, options: TxnOptions) -> Result<Call, Error> {
+        let call = keyed_call(Method::POST, PATH.to_owned(), self.key_of_write(options.idempotency_key))?;
+        Ok(options.consistency.add_to(call))
     }
 
     async fn carry_out(&self, call: Call) -> Result<TxnAnswer, Error> {
         let answer = self.execute(&call).await?;
         Ok(TxnAnswer { document: answer.body.clone(), ..answer.json()? })
     }
-}
-
-fn txn_call(options: &TxnOptions) -> Result<Call, Error> {
-    let call = keyed_call(Method::POST, "/v1/txn".to_owned(), options.idempotency_key.as_deref())?;
-    Ok(options.consistency.add_to(call))
 }
 
 impl TxnAnswer {

@@ -6,11 +6,16 @@
 //! and none that its keys had in between is left out; where that cannot be kept,
 //! the watch ends with an error that says why.
 
+use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
 use reqwest::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -111,31 +116,78 @@ pub enum WatchMessage {
 }
 
 impl Client {
-    /// Watches keys. Nothing is sent before the first [`Watch::next`].
+    /// Watches keys. Nothing is sent before the first message is asked for.
     ///
     /// The client's time limit is how long the watch tries to be served, at the
     /// start and whenever its connection has broken.
     pub fn watch(&self, options: WatchOptions) -> Watch {
+        self.watch_up_to(options, LARGEST_MESSAGE)
+    }
+
+    /// The same, for messages of at most so many bytes.
+    fn watch_up_to(&self, options: WatchOptions, largest_message: usize) -> Watch {
         // A copy with a preference of its own: that a stream breaks says nothing
         // about where other calls are served.
         let preferred = AtomicUsize::new(self.preferred.load(Ordering::Relaxed));
         let client = Self { preferred: Arc::new(preferred), ..self.clone() };
-        Watch {
+        let follower = Follower {
             client,
             options,
             passed: None,
             connection: None,
             broken: None,
             pause: Duration::ZERO,
-            largest_message: LARGEST_MESSAGE,
-            ended: None,
-        }
+            largest_message,
+        };
+        let messages = stream::unfold(follower, |mut follower| async move {
+            loop {
+                if let Some(told) = follower.step().await.transpose() {
+                    return Some((told, follower));
+                }
+            }
+        });
+        Watch { messages: messages.boxed(), revision: None, ended: None }
     }
 }
 
-/// A running watch.
-#[derive(Debug)]
+/// A running watch: a [`Stream`](futures_util::Stream) of messages that goes on until it is dropped, or ends
+/// after its first error. [`Watch::message`] lists the errors.
 pub struct Watch {
+    messages: BoxStream<'static, Result<WatchMessage, Error>>,
+    /// That of the last message.
+    revision: Option<i64>,
+    ended: Option<Error>,
+}
+
+impl fmt::Debug for Watch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch").field("revision", &self.revision).finish_non_exhaustive()
+    }
+}
+
+impl futures_util::Stream for Watch {
+    type Item = Result<WatchMessage, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.ended.is_some() {
+            return Poll::Ready(None);
+        }
+        let told = ready!(self.messages.poll_next_unpin(context));
+        match &told {
+            Some(Ok(
+                WatchMessage::Created { revision }
+                | WatchMessage::Change { revision, .. }
+                | WatchMessage::Progress { revision },
+            )) => self.revision = Some(*revision),
+            Some(Err(error)) => self.ended = Some(error.clone()),
+            None => {}
+        }
+        Poll::Ready(told)
+    }
+}
+
+/// Follows the keys from one connection to the next.
+struct Follower {
     client: Client,
     options: WatchOptions,
     /// Everything up to this revision has been passed on.
@@ -146,7 +198,6 @@ pub struct Watch {
     pause: Duration,
     /// The most bytes that a message may have.
     largest_message: usize,
-    ended: Option<Error>,
 }
 
 /// The state of a watch that no connection serves.
@@ -183,24 +234,18 @@ impl Watch {
     ///
     /// # Cancel safety
     /// Nothing is lost if the future is dropped.
-    pub async fn next(&mut self) -> Result<WatchMessage, Error> {
-        loop {
-            if let Some(error) = &self.ended {
-                return Err(error.clone());
-            }
-            match self.step().await {
-                Ok(Some(message)) => return Ok(message),
-                Ok(None) => {}
-                Err(error) => self.ended = Some(error),
-            }
-        }
+    pub async fn message(&mut self) -> Result<WatchMessage, Error> {
+        let told = self.next().await;
+        told.unwrap_or_else(|| Err(self.ended.clone().expect("only an error ends a watch")))
     }
 
     /// The revision up to which everything has been told; `None` before the first message.
     pub fn revision(&self) -> Option<i64> {
-        self.passed
+        self.revision
     }
+}
 
+impl Follower {
     /// Receives a message, or takes a step that leads to one.
     async fn step(&mut self) -> Result<Option<WatchMessage>, Error> {
         if self.connection.is_none() {

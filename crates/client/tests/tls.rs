@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvorum_client::{Builder, Client, Error, GetOptions, PutOptions, Tls, TlsFault};
+use kvorum_client::{Builder, Client, Error, Tls, TlsFault};
 use kvorum_scripted::{Scripted, Secured, Step, Terms};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -22,7 +22,7 @@ fn at(endpoint: &str) -> Builder {
 
 /// Writes, since nothing else shows whether a caller is left in doubt.
 async fn fault(client: Builder) -> TlsFault {
-    match client.build().expect("the files are there").put("k", "v", PutOptions::default()).await {
+    match client.build().expect("the files are there").put("k", "v").await {
         Err(Error::Transport { tls: Some(fault), .. }) => fault,
         other => panic!("{other:?}"),
     }
@@ -36,14 +36,14 @@ async fn addresses_without_a_scheme_are_spoken_to_as_those_that_were_given() {
     let tls = || Tls::new().ca(server.authority());
     for endpoint in [server.addr().to_owned(), format!("https://{}", server.addr())] {
         let client = at(&endpoint).tls(tls()).build().unwrap();
-        assert_eq!(client.get("k", GetOptions::default()).await, Ok(None), "{endpoint}");
+        assert_eq!(client.get("k").await, Ok(None), "{endpoint}");
         let told = client.only(server.addr()).unwrap();
-        assert_eq!(told.get("k", GetOptions::default()).await, Ok(None), "{endpoint}");
-        let elsewhere = client.only(other.addr()).unwrap().get("k", GetOptions::default()).await;
+        assert_eq!(told.get("k").await, Ok(None), "{endpoint}");
+        let elsewhere = client.only(other.addr()).unwrap().get("k").await;
         assert!(matches!(elsewhere, Err(Error::Transport { tls: Some(TlsFault::UnknownAuthority), .. })));
     }
     let plain = at(&format!("http://{}", node.addr())).tls(tls()).build().unwrap();
-    assert_eq!(plain.get("k", GetOptions::default()).await, Ok(None));
+    assert_eq!(plain.get("k").await, Ok(None));
     let without = at(node.addr()).build().unwrap();
     assert!(matches!(without.only(&format!("https://{}", server.addr())), Err(Error::InvalidInput(_))));
 }
@@ -62,7 +62,7 @@ async fn a_write_that_tls_kept_back_leaves_no_doubt() {
     assert_eq!(node.requests().len(), 0);
     let [certificate, key] = server.client("billing");
     let client = at(server.addr()).tls(tls().certificate(certificate, key)).build().unwrap();
-    client.put("k", "v", PutOptions::default()).await.unwrap();
+    client.put("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn a_node_that_ends_handshakes_for_a_moment_is_waited_for() {
         let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
     });
     let client = at(&addr).tls(Tls::new().ca(server.authority())).build().unwrap();
-    client.put("k", "v", PutOptions::default()).await.unwrap();
+    client.put("k", "v").await.unwrap();
     restarting.abort();
 }
 
@@ -90,7 +90,7 @@ async fn a_node_that_tells_plain_clients_to_use_tls_is_understood() {
     let told = "This port speaks TLS: use https:// instead of http://.\n";
     let plain = Scripted::steps([Step::reply(400, told)]).await;
     let client = at(plain.addr()).build().unwrap();
-    let refused = client.put("k", "v", PutOptions::default()).await;
+    let refused = client.put("k", "v").await;
     // It does not speak TLS in truth.
     assert!(matches!(refused, Err(Error::Protocol { .. })), "{refused:?}");
 }
@@ -101,5 +101,5 @@ async fn another_endpoint_serves_when_one_can_not_be_believed() {
     let good = Secured::start(node.addr(), Terms::default()).await;
     let bad = Secured::start(node.addr(), Terms::default()).await;
     let both = Client::builder().endpoints([bad.addr(), good.addr()]).tls(Tls::new().ca(good.authority()));
-    both.build().unwrap().put("k", "v", PutOptions::default()).await.unwrap();
+    both.build().unwrap().put("k", "v").await.unwrap();
 }

@@ -3,9 +3,10 @@
 use std::vec;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use kvorum_client::{
     Agreement, Client, Error, Get, GetOptions, Item, ListOptions, Operation, OperationResult, Range, Scan,
-    Txn, TxnOptions,
+    Txn,
 };
 use serde_json::{Value, json};
 
@@ -58,7 +59,7 @@ impl State {
             }
             Moment::Time(time_ms) => match client.revision_at(time_ms).await? {
                 Agreement::Revision(revision) => revision,
-                Agreement::Unknown => return Err(unknown(time_ms)),
+                Agreement::Unknown { .. } => return Err(unknown(time_ms)),
                 Agreement::Disputed(told) => return Err(disputed(time_ms, &told)),
             },
         };
@@ -142,7 +143,7 @@ impl Running {
             Operation::Get(Get { range: Range::Key(item.key.clone()), revision, ..Get::default() })
         };
         let txn = items.iter().fold(Txn::new(), |txn, item| txn.then(read(item)));
-        let results = match self.client.txn(&txn, TxnOptions::default()).await {
+        let results = match self.client.txn(&txn).await {
             Ok(answer) => Some(answer.results),
             // One by one they fit into any answer.
             Err(Error::Api { code, .. }) if TOO_MUCH.contains(&code.as_str()) => None,
@@ -160,7 +161,7 @@ impl Running {
                 found.and_then(|found| found.value)
             } else {
                 let options = GetOptions { revision, ..GetOptions::default() };
-                let found = self.client.get(&item.key, options).await.map_err(unreadable)?;
+                let found = self.client.get_with(&item.key, options).await.map_err(unreadable)?;
                 found.map(|found| found.value)
             };
             // An empty value must never stand for one that is missing.
@@ -184,7 +185,7 @@ impl Reader {
     /// The next one; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Item>, Failure> {
         match self {
-            Self::Running(scan) => scan.next().await.map_err(unreadable),
+            Self::Running(scan) => scan.try_next().await.map_err(unreadable),
             Self::Stored { past, prefix, last, page } => {
                 if page.as_slice().is_empty() {
                     let found = past.0.items(prefix, last.as_deref()).map_err(|message| stored(&message))?;

@@ -11,7 +11,6 @@ use std::mem;
 use bytes::Bytes;
 use kvorum_client::{
     Client, Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnAnswer,
-    TxnOptions, new_idempotency_key,
 };
 use serde_json::Value;
 
@@ -144,9 +143,7 @@ impl<'a> Writer<'a> {
             if changes.is_empty() {
                 continue;
             }
-            let idempotency_key = Some(new_idempotency_key());
-            let options = TxnOptions { idempotency_key, ..TxnOptions::default() };
-            let outcome = self.client.txn(&transaction(&changes), options).await;
+            let outcome = self.client.txn(&transaction(&changes)).await;
             match outcome {
                 Ok(answer) => self.note(changes, &answer)?,
                 Err(Error::Api { code, .. }) if changes.len() > 1 && TOO_MUCH.contains(&code.as_str()) => {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{Client, DeleteOptions, Error, GetOptions, PutOptions};
+use crate::{Client, Error, Operation, PutOptions, Txn};
 use kvorum_scripted::{Scripted, Step};
 
 /// An address that refuses connections: it was free a moment ago.
@@ -43,7 +43,7 @@ async fn write_moves_on_from_a_refused_connection_and_stays_with_who_answers() {
     let node = Scripted::steps([written()]).await;
     let client = client(&[&nobody(), node.addr()], LONG);
     for _ in 0..2 {
-        client.put("k", "v", PutOptions::default()).await.unwrap();
+        client.put("k", "v").await.unwrap();
     }
     assert_eq!(client.preferred_endpoint(), node.addr());
     assert_eq!(node.requests().len(), 2);
@@ -53,7 +53,7 @@ async fn write_moves_on_from_a_refused_connection_and_stays_with_who_answers() {
 async fn write_is_repeated_when_the_node_says_that_it_did_not_happen() {
     for code in [(503, "not_leader"), (503, "unavailable"), (429, "overloaded"), (429, "user_overloaded")] {
         let node = Scripted::steps([Step::error(code.0, code.1), written()]).await;
-        client(&[node.addr()], LONG).put("k", "v", PutOptions::default()).await.unwrap();
+        client(&[node.addr()], LONG).put("k", "v").await.unwrap();
         assert_eq!(node.requests().len(), 2, "{code:?}");
     }
 }
@@ -71,8 +71,12 @@ async fn lost_write_without_a_key_is_sent_once_and_its_outcome_is_unknown() {
     for step in lost {
         let node = Scripted::steps([step.clone(), written()]).await;
         let other = Scripted::steps([written()]).await;
-        let outcome = client(&[node.addr(), other.addr()], SHORT).put("k", "v", PutOptions::default()).await;
-        assert!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), "{step:?}: {outcome:?}");
+        let once = Client::builder().endpoints([node.addr(), other.addr()]).repeat_writes(false);
+        let once = once.timeout(SHORT).build().unwrap();
+        once.allegiance.ask_nobody();
+        let outcome = once.put("k", "v").await;
+        let is_unknown = matches!(outcome, Err(Error::OutcomeUnknown { idempotency_key: None, .. }));
+        assert!(is_unknown, "{step:?}: {outcome:?}");
         assert_eq!((node.requests().len(), other.requests().len()), (1, 0), "{step:?}");
     }
 }
@@ -81,7 +85,7 @@ async fn lost_write_without_a_key_is_sent_once_and_its_outcome_is_unknown() {
 async fn write_that_an_alarm_forbids_is_not_repeated_and_certainly_did_not_happen() {
     for (status, code) in [(507, "no_space"), (507, "quota_exceeded"), (500, "corrupt")] {
         let node = Scripted::steps([Step::error(status, code), written()]).await;
-        let outcome = client(&[node.addr()], SHORT).put("k", "v", keyed()).await;
+        let outcome = client(&[node.addr()], SHORT).put_with("k", "v", keyed()).await;
         assert!(matches!(&outcome, Err(Error::Api { code: found, .. }) if found == code), "{outcome:?}");
         assert_eq!(node.requests().len(), 1, "{code}");
     }
@@ -93,7 +97,7 @@ async fn lost_write_with_a_key_is_repeated_with_the_same_key() {
         let node = Scripted::steps([step.clone()]).await;
         let other = Scripted::steps([written()]).await;
         let done = client(&[node.addr(), other.addr()], LONG).with_timeout(Duration::from_secs(4));
-        assert_eq!(done.put("k", "v", keyed()).await.unwrap().revision, 7, "{step:?}");
+        assert_eq!(done.put_with("k", "v", keyed()).await.unwrap().revision, 7, "{step:?}");
         for server in [&node, &other] {
             assert_eq!(server.requests()[0].header("idempotency-key"), Some("t-1"), "{step:?}");
         }
@@ -101,9 +105,25 @@ async fn lost_write_with_a_key_is_repeated_with_the_same_key() {
 }
 
 #[tokio::test]
+async fn each_write_gets_a_key_of_its_own_and_keeps_it_when_it_is_repeated() {
+    let done =
+        || Step::reply(200, r#"{"revision":7,"created":true,"version":1,"deleted":1,"succeeded":true}"#);
+    let node = Scripted::steps([Step::Close, done(), Step::Close, done(), Step::Close, done()]).await;
+    let client = client(&[node.addr()], LONG);
+    client.put("k", "v").await.unwrap();
+    client.delete("k").await.unwrap();
+    client.txn(&Txn::new().then(Operation::put("k", "v"))).await.unwrap();
+    let requests = node.requests();
+    let mut keys: Vec<_> = requests.iter().map(|sent| sent.header("idempotency-key").unwrap()).collect();
+    assert!(keys.chunks(2).all(|pair| pair[0] == pair[1]), "{keys:?}");
+    keys.dedup();
+    assert_eq!(keys.len(), 3);
+}
+
+#[tokio::test]
 async fn doubt_of_an_earlier_attempt_outlives_a_later_refusal() {
     let node = Scripted::steps([Step::Close, Step::error(503, "unavailable")]).await;
-    let outcome = client(&[node.addr()], SHORT).put("k", "v", keyed()).await;
+    let outcome = client(&[node.addr()], SHORT).put_with("k", "v", keyed()).await;
     assert!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), "{outcome:?}");
     assert!(node.requests().len() > 1);
 }
@@ -121,7 +141,7 @@ async fn read_is_repeated_whatever_happens_to_it() {
         let node = Scripted::steps([step.clone(), value()]).await;
         let other = Scripted::steps([value()]).await;
         let client = client(&[node.addr(), other.addr()], Duration::from_secs(4));
-        let found = client.get("k", GetOptions::default()).await.unwrap().unwrap();
+        let found = client.get("k").await.unwrap().unwrap();
         assert_eq!(found.value, "v", "{step:?}");
     }
 }
@@ -130,7 +150,7 @@ async fn read_is_repeated_whatever_happens_to_it() {
 async fn hanging_nodes_end_a_read_at_the_time_limit() {
     let node = Scripted::steps([Step::Hang]).await;
     let started = Instant::now();
-    let outcome = client(&[node.addr()], SHORT).get("k", GetOptions::default()).await;
+    let outcome = client(&[node.addr()], SHORT).get("k").await;
     assert!(matches!(outcome, Err(Error::Timeout { .. })), "{outcome:?}");
     assert!(started.elapsed() < SHORT * 2, "{:?}", started.elapsed());
 }
@@ -138,7 +158,7 @@ async fn hanging_nodes_end_a_read_at_the_time_limit() {
 #[tokio::test]
 async fn the_words_of_a_node_outlast_the_silence_of_a_shorter_attempt() {
     let node = Scripted::steps([Step::error(503, "unavailable"), Step::Hang]).await;
-    let outcome = client(&[node.addr()], SHORT).get("k", GetOptions::default()).await;
+    let outcome = client(&[node.addr()], SHORT).get("k").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
     assert!(node.requests().len() > 1);
 }
@@ -161,12 +181,12 @@ async fn retry_after_is_waited_for_within_the_limit_and_not_beyond() {
     let busy = || Step::error(429, "overloaded").with("retry-after", "1");
     let node = Scripted::steps([busy(), value()]).await;
     let started = Instant::now();
-    client(&[node.addr()], LONG).get("k", GetOptions::default()).await.unwrap();
+    client(&[node.addr()], LONG).get("k").await.unwrap();
     assert!(started.elapsed() >= Duration::from_secs(1));
 
     let node = Scripted::steps([busy().with("retry-after", "1")]).await;
     let started = Instant::now();
-    let outcome = client(&[node.addr()], Duration::from_millis(600)).get("k", GetOptions::default()).await;
+    let outcome = client(&[node.addr()], Duration::from_millis(600)).get("k").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
     assert!(started.elapsed() < Duration::from_millis(600));
     assert_eq!(node.requests().len(), 1);
@@ -175,7 +195,7 @@ async fn retry_after_is_waited_for_within_the_limit_and_not_beyond() {
 #[tokio::test]
 async fn a_node_is_told_how_long_its_answer_is_waited_for() {
     let node = Scripted::steps([Step::error(503, "unavailable"), written()]).await;
-    client(&[node.addr()], LONG).put("k", "v", PutOptions::default()).await.unwrap();
+    client(&[node.addr()], LONG).put("k", "v").await.unwrap();
     let waited: Vec<u64> = node
         .requests()
         .iter()
@@ -188,7 +208,7 @@ async fn a_node_is_told_how_long_its_answer_is_waited_for() {
 #[tokio::test]
 async fn no_write_begins_that_could_not_be_answered_in_time() {
     let node = Scripted::steps([Step::error(503, "unavailable").with("retry-after", "1"), Step::Hang]).await;
-    let outcome = client(&[node.addr()], SHORT).put("k", "v", PutOptions::default()).await;
+    let outcome = client(&[node.addr()], SHORT).put("k", "v").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
     assert_eq!(node.requests().len(), 1);
 }
@@ -203,7 +223,7 @@ async fn definite_refusals_are_not_repeated() {
         r#"{"error":{"code":"condition_failed","message":"m","details":{"mod_revision":4,"revision":9}}}"#,
     )])
     .await;
-    let outcome = client(&[node.addr()], LONG).delete("k", DeleteOptions::default()).await;
+    let outcome = client(&[node.addr()], LONG).delete("k").await;
     let expected = Error::ConditionFailed { mod_revision: 4, revision: 9, message: "m".to_owned() };
     assert_eq!(outcome, Err(expected));
     assert_eq!(node.requests().len(), 1);
@@ -218,7 +238,7 @@ async fn unreachable_endpoints_are_all_named_once_patience_ends() {
         .build()
         .unwrap();
     let started = Instant::now();
-    let Err(Error::Transport { message, tls: None }) = client.get("k", GetOptions::default()).await else {
+    let Err(Error::Transport { message, tls: None }) = client.get("k").await else {
         panic!("nobody answers");
     };
     assert!(message.contains(&a) && message.contains(&b), "{message}");
@@ -237,7 +257,7 @@ async fn a_refused_probe_is_the_answer() {
 async fn the_secret_goes_with_management_calls_only() {
     let node = Scripted::steps([value(), Step::reply(200, "{}")]).await;
     let client = Client::builder().endpoints([node.addr()]).cluster_secret("hush").build().unwrap();
-    client.get("k", GetOptions::default()).await.unwrap();
+    client.get("k").await.unwrap();
     client.promote(2).await.unwrap();
     let sent: Vec<_> =
         node.requests().iter().map(|request| request.header("authorization").map(str::to_owned)).collect();
@@ -271,7 +291,7 @@ async fn the_secret_stands_in_for_a_missing_user_only_where_the_cluster_is_looke
 
     let node = Scripted::steps([Step::error(401, "unauthenticated")]).await;
     let client = Client::builder().endpoints([node.addr()]).cluster_secret("hush").build().unwrap();
-    assert!(matches!(client.get("k", GetOptions::default()).await, Err(Error::Unauthenticated { .. })));
+    assert!(matches!(client.get("k").await, Err(Error::Unauthenticated { .. })));
     assert_eq!(node.requests().len(), 1);
 }
 
@@ -280,9 +300,9 @@ async fn refused_callers_have_errors_of_their_own() {
     let node =
         Scripted::steps([Step::error(401, "wrong_password"), Step::error(403, "permission_denied")]).await;
     let client = Client::builder().endpoints([node.addr()]).token("t").build().unwrap();
-    let refused = client.get("k", GetOptions::default()).await;
+    let refused = client.get("k").await;
     assert!(matches!(&refused, Err(Error::Unauthenticated { code, .. }) if code == "wrong_password"));
-    let refused = client.put("k", "v", PutOptions::default()).await;
+    let refused = client.put("k", "v").await;
     assert!(matches!(refused, Err(Error::PermissionDenied { .. })), "{refused:?}");
     assert!(node.requests().iter().all(|request| request.header("authorization") == Some("Bearer t")));
 }
@@ -291,6 +311,6 @@ async fn refused_callers_have_errors_of_their_own() {
 async fn an_answer_of_another_service_is_told_apart() {
     let node = Scripted::steps([Step::reply(404, "<html>"), Step::reply(200, "<html>")]).await;
     let client = client(&[node.addr()], SHORT);
-    assert!(matches!(client.get("k", GetOptions::default()).await, Err(Error::Protocol { .. })));
+    assert!(matches!(client.get("k").await, Err(Error::Protocol { .. })));
     assert!(matches!(client.members().await, Err(Error::Protocol { .. })));
 }

@@ -1,6 +1,7 @@
 //! Listings: what pages hold, and how a scan follows their cursors.
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
 use kvorum_scripted::{Scripted, Step};
@@ -20,12 +21,15 @@ fn page(keys: &[&str], cursor: Option<&str>) -> Step {
     Step::reply(200, body.to_string())
 }
 
-async fn keys(mut scan: Scan) -> Result<Vec<Bytes>, Error> {
-    let mut keys = Vec::new();
-    while let Some(item) = scan.next().await? {
-        keys.push(item.key);
-    }
-    Ok(keys)
+async fn keys(scan: Scan) -> Result<Vec<Bytes>, Error> {
+    scan.map_ok(|item| item.key).try_collect().await
+}
+
+#[tokio::test]
+async fn a_scan_is_a_stream_that_ends_after_an_error() {
+    let node = Scripted::steps([page(&["a", "b"], Some("c1")), Step::error(410, "compacted")]).await;
+    let scan = client(&node).scan(ListOptions::default());
+    assert_eq!(scan.map(|told| told.is_ok()).take(9).collect::<Vec<_>>().await, [true, true, false]);
 }
 
 #[tokio::test]
@@ -47,7 +51,7 @@ async fn scan_follows_cursors_to_the_end_even_over_an_empty_page() {
 async fn scan_stops_at_its_limit_and_says_that_more_is_left() {
     let node = Scripted::steps([page(&["a", "b"], Some("c1")), page(&["c"], Some("c2"))]).await;
     let mut scan = client(&node).scan(ListOptions { limit: Some(3), ..ListOptions::default() });
-    while scan.next().await.unwrap().is_some() {}
+    while scan.try_next().await.unwrap().is_some() {}
     assert!(scan.more());
     let targets: Vec<_> = node.requests().into_iter().map(|request| request.target).collect();
     assert_eq!(targets, ["/v1/kv?limit=3", "/v1/kv?limit=1&cursor=c1"]);

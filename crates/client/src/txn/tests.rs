@@ -43,7 +43,7 @@ async fn everything_that_can_be_said_is_sent_as_the_api_documents() {
         .then(Operation::Delete { range: Range::prefix("p/"), previous: true })
         .otherwise(Operation::Get(get))
         .otherwise(Operation::Txn(Txn::new().then(Operation::get(Range::key("e")))));
-    client.txn(&txn, TxnOptions::default()).await.unwrap();
+    client.txn(&txn).await.unwrap();
     let expected = json!({
         "compare": [
             { "key": "a", "target": "value", "relation": "!=", "value_base64": "/w==" },
@@ -81,7 +81,7 @@ async fn every_kind_of_result_is_read() {
     ]});
     let document = answer.to_string();
     let (_node, client) = node([Step::reply(200, document.clone())]).await;
-    let answer = client.txn(&Txn::new(), TxnOptions::default()).await.unwrap();
+    let answer = client.txn(&Txn::new()).await.unwrap();
     assert_eq!(answer.document(), &document);
     let item = Item {
         key: "a".into(),
@@ -118,7 +118,7 @@ async fn a_lost_transaction_is_repeated_only_if_that_is_safe() {
     for (txn, options, requests) in cases {
         let (node, client) = node([Step::Close, done()]).await;
         let shown = format!("{options:?}");
-        let outcome = client.txn(txn, options).await;
+        let outcome = Client { repeats_writes: false, ..client }.txn_with(txn, options).await;
         assert_eq!(matches!(outcome, Err(Error::OutcomeUnknown { .. })), requests == 1, "{shown}");
         assert_eq!(node.requests().len(), requests, "{shown}");
     }

@@ -34,7 +34,7 @@ fn error(code: &str) -> (&'static str, i64, Value) {
 async fn changes(watch: &mut Watch, count: usize) -> (Vec<i64>, Option<Error>) {
     let mut revisions = Vec::new();
     while revisions.len() < count {
-        match watch.next().await {
+        match watch.message().await {
             Ok(WatchMessage::Change { revision, .. }) => revisions.push(revision),
             Ok(_) => {}
             Err(error) => return (revisions, Some(error)),
@@ -58,12 +58,16 @@ async fn a_watch_asks_for_what_it_was_told() {
         only: Some(EventKind::Delete),
     };
     let mut watch = client.watch(options);
-    assert_eq!(watch.next().await, Ok(WatchMessage::Created { revision: 4 }));
-    client.watch(WatchOptions { range: Range::key([0xff]), ..WatchOptions::default() }).next().await.unwrap();
-    client.watch(WatchOptions::default()).next().await.unwrap();
+    assert_eq!(watch.message().await, Ok(WatchMessage::Created { revision: 4 }));
+    client
+        .watch(WatchOptions { range: Range::key([0xff]), ..WatchOptions::default() })
+        .message()
+        .await
+        .unwrap();
+    client.watch(WatchOptions::default()).message().await.unwrap();
     // The API takes no end without a start.
     let range = Range::Between { start: None, end: Some("b".into()) };
-    client.watch(WatchOptions { range, ..WatchOptions::default() }).next().await.unwrap();
+    client.watch(WatchOptions { range, ..WatchOptions::default() }).message().await.unwrap();
     let targets: Vec<_> = node.requests().iter().map(|request| request.target.clone()).collect();
     let expected = [
         "/v1/watch?prefix=a%20b%2F&from_revision=5&previous=true&only=delete",
@@ -85,8 +89,8 @@ async fn events_are_told_whole() {
     ]});
     let node = Scripted::steps([Step::events(&[created(6), ("change", 7, events)], true)]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    watch.next().await.unwrap();
-    let Ok(WatchMessage::Change { revision: 7, events }) = watch.next().await else { panic!("a change") };
+    watch.message().await.unwrap();
+    let Ok(WatchMessage::Change { revision: 7, events }) = watch.message().await else { panic!("a change") };
     let [put, delete] = events.as_slice() else { panic!("two events") };
     let Event::Put { item, previous } = put else { panic!("a put") };
     assert_eq!((item.value.as_deref(), item.version, item.lease), (Some(&[0xff][..]), 2, Some(5)));
@@ -114,9 +118,9 @@ async fn progress_moves_where_a_watch_goes_on() {
     ];
     let node = Scripted::steps(steps).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    assert_eq!(watch.next().await, Ok(WatchMessage::Created { revision: 4 }));
-    assert_eq!(watch.next().await, Ok(WatchMessage::Progress { revision: 20 }));
-    assert!(matches!(watch.next().await, Ok(WatchMessage::Change { revision: 21, .. })));
+    assert_eq!(watch.message().await, Ok(WatchMessage::Created { revision: 4 }));
+    assert_eq!(watch.message().await, Ok(WatchMessage::Progress { revision: 20 }));
+    assert!(matches!(watch.message().await, Ok(WatchMessage::Change { revision: 21, .. })));
     assert_eq!(resumed_after(&node.requests()[1]), Some("20"));
 }
 
@@ -148,7 +152,7 @@ async fn what_was_compacted_ends_the_watch_for_good() {
     let (revisions, error) = changes(&mut watch, 2).await;
     let Some(Error::Api { status: 410, code, details, .. }) = error else { panic!("{error:?}") };
     assert_eq!((revisions, code.as_str(), details.get("oldest")), (vec![5], "compacted", Some(&9.into())));
-    assert_eq!(watch.next().await.unwrap_err().code(), "compacted");
+    assert_eq!(watch.message().await.unwrap_err().code(), "compacted");
     assert_eq!(node.requests().len(), 1);
 }
 
@@ -156,7 +160,7 @@ async fn what_was_compacted_ends_the_watch_for_good() {
 async fn a_start_that_was_compacted_is_refused() {
     let node = Scripted::steps([Step::error(410, "compacted")]).await;
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    assert_eq!(watch.next().await.unwrap_err().code(), "compacted");
+    assert_eq!(watch.message().await.unwrap_err().code(), "compacted");
 }
 
 #[tokio::test]
@@ -173,7 +177,7 @@ async fn nodes_that_never_serve_it_end_a_watch_at_the_time_limit() {
     let node = Scripted::steps([Step::events(&[], false)]).await;
     let started = Instant::now();
     let mut watch = client(&[&node], Duration::from_millis(700)).watch(WatchOptions::default());
-    let error = watch.next().await.unwrap_err();
+    let error = watch.message().await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let requests = node.requests().len();
     assert!(
@@ -192,7 +196,7 @@ async fn a_watch_that_nobody_waited_for_loses_nothing() {
     while told.len() < 3 {
         // Given up at any point of its way, the next call takes it up.
         patience += Duration::from_micros(50);
-        if let Ok(message) = tokio::time::timeout(patience, watch.next()).await {
+        if let Ok(message) = tokio::time::timeout(patience, watch.message()).await {
             told.push(message.unwrap());
         }
     }
@@ -201,6 +205,16 @@ async fn a_watch_that_nobody_waited_for_loses_nothing() {
         WatchMessage::Created { .. } | WatchMessage::Progress { .. } => None,
     });
     assert_eq!(revisions.collect::<Vec<_>>(), [5, 6]);
+}
+
+#[tokio::test]
+async fn a_watch_is_a_stream_that_outlives_its_connection_and_ends_after_an_error() {
+    let first = Step::events(&[created(4), change(5)], false);
+    let node =
+        Scripted::steps([first, Step::events(&[created(5), change(6), error("compacted")], true)]).await;
+    let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
+    let told: Vec<_> = watch.by_ref().map(|told| told.is_ok()).collect().await;
+    assert_eq!((told, watch.revision()), (vec![true, true, true, false], Some(6)));
 }
 
 #[tokio::test]
@@ -213,12 +227,11 @@ async fn messages_that_cannot_be_read_end_the_watch_instead_of_being_asked_for_a
     let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
     let (revisions, error) = changes(&mut watch, 2).await;
     assert!(matches!(error, Some(Error::Protocol { .. })), "{error:?}");
-    assert_eq!((revisions, watch.next().await.err(), node.requests().len()), (vec![5], error, 1));
+    assert_eq!((revisions, watch.message().await.err(), node.requests().len()), (vec![5], error, 1));
 
     let large = ("change", 6, json!({ "revision": 6, "events": [], "more": "x".repeat(1_000) }));
     let node = Scripted::steps([Step::events(&[created(4), change(5), large], true)]).await;
-    let mut watch = client(&[&node], LONG).watch(WatchOptions::default());
-    watch.largest_message = 1_000;
+    let mut watch = client(&[&node], LONG).watch_up_to(WatchOptions::default(), 1_000);
     let (revisions, error) = changes(&mut watch, 2).await;
     let message = error.map(|error| error.to_string()).unwrap_or_default();
     assert!(message.contains("larger than 1000 bytes"), "{message}");
