@@ -55,8 +55,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
         options: Vec<OsString>,
     },
-    /// Make the data folder of a new cluster, out of a backup, an archive or a snapshot of etcd; or put
-    /// keys of the running cluster back
+    /// Make the data folder of a new cluster, out of a backup, an archive or a snapshot of etcd
     #[command(after_help = offline::RESTORE_HELP)]
     Restore(Box<RestoreArgs>),
     /// Make a new cluster of what is left when a majority is gone for good

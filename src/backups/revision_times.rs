@@ -88,6 +88,11 @@ impl Moments {
         notes.taken.get(at).map(|note| note.time_ms)
     }
 
+    /// The first note of `revision` or a later one.
+    pub(crate) fn first_from(&self, revision: i64) -> Option<Mark> {
+        self.notes.lock().taken.iter().find(|note| note.revision >= revision).copied()
+    }
+
     /// The notes of times after `after_ms` and of revisions up to `up_to_revision`, in the order of both: at
     /// most 4,096, evenly thinned. If the clock was set back, only notes from after that are left.
     pub(super) fn marks(&self, after_ms: u64, up_to_revision: i64) -> Vec<Mark> {
@@ -275,6 +280,8 @@ mod tests {
         assert_eq!(at, [None, Some(5), Some(5), Some(9), Some(9)]);
         let times = [4, 5, 6, 9, 10].map(|revision| moments.time_of(revision));
         assert_eq!(times, [None, Some(1_000), Some(3_000), Some(3_000), None]);
+        let oldest = [0, 6, 10].map(|compacted| moments.first_from(compacted).map(|note| note.time_ms));
+        assert_eq!(oldest, [Some(1_000), Some(3_000), None]);
         assert_eq!(moments.marks(1_000, 9), [Mark { time_ms: 3_000, revision: 9 }]);
         assert_eq!(moments.marks(0, 8), [Mark { time_ms: 1_000, revision: 5 }]);
     }

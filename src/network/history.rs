@@ -85,6 +85,20 @@ pub(super) struct MomentAnswer {
     revision: Option<i64>,
     /// The first time at which the node is known to have had it, in milliseconds of Unix time.
     time_ms: Option<u64>,
+    /// Where `revision` is null: how far the node's notes do reach.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest: Option<OldestAnswer>,
+}
+
+/// The oldest moment that a node has noted and can still read.
+#[derive(Serialize, ToSchema)]
+pub(super) struct OldestAnswer {
+    /// Its revision; null if there is none yet.
+    revision: Option<i64>,
+    /// Its time, in milliseconds of Unix time.
+    time_ms: Option<u64>,
+    /// True if the cluster began empty, at revision 1, and nothing has been compacted since.
+    began_empty: bool,
 }
 
 /// Read the versions of a key.
@@ -168,5 +182,10 @@ pub(super) async fn moment(call: Call) -> Result<HttpResponse, Failure> {
             return Err(Failure::invalid("give either at, in milliseconds of Unix time, or revision"));
         }
     };
-    Ok(HttpResponse::Ok().json(MomentAnswer { revision: noted.revision, time_ms: noted.time_ms }))
+    let mut answer = MomentAnswer { revision: noted.revision, time_ms: noted.time_ms, oldest: None };
+    if noted.revision.is_none() {
+        let (first, began_empty) = call.caller().beginning().await?;
+        answer.oldest = Some(OldestAnswer { revision: first.revision, time_ms: first.time_ms, began_empty });
+    }
+    Ok(HttpResponse::Ok().json(answer))
 }

@@ -30,7 +30,7 @@ use super::snapshot::sync_files;
 use crate::codec::{read_versioned, versioned};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
-use crate::mvcc::{EngineOptions, Meter, RangeQuery, ReadError, Store};
+use crate::mvcc::{EngineOptions, Meter, OLDEST_REVISION, RangeQuery, ReadError, Store};
 use crate::{LogId, Member, Membership, StoredMembership};
 
 /// The cell with the archive of the cluster whose state a new one has begun with.
@@ -118,6 +118,15 @@ pub fn former_of(store: &Store) -> Result<Option<String>, StorageError> {
     let name = read_versioned(cell, "name of the former archive", FORMER_VERSION, |r| r.string("name"));
     let name = name.map_err(|source| StorageError::Corrupt { what: "the former archive", source })?;
     Ok(Some(name).filter(|name| !name.is_empty()))
+}
+
+/// Whether the store's history is whole and began with an empty cluster: not with the state of another one,
+/// be that an etcd.
+///
+/// # Errors
+/// When the storage fails.
+pub fn began_empty(store: &Store) -> Result<bool, StorageError> {
+    Ok(store.compacted_revision() <= OLDEST_REVISION && store.meta(FORMER)?.is_none())
 }
 
 /// The folder in which a store is to be made that becomes the state in the folder `state`.

@@ -126,14 +126,16 @@ pub async fn replay_around(
     }
 }
 
-/// How many keys hold something else in the newest state than at `revision`; `None` if that state has no
-/// history back to there. The newest state is made in the empty folder `place` for it.
+/// How many keys hold something else at the revision `end` than at `revision`; `None` if the newest state has
+/// no history back to there. The caller names the end, because an archive grows while it is read. That state
+/// is made in the empty folder `place`.
 ///
 /// # Errors
 /// As [`replay`].
-pub async fn keys_changed_since(
+pub async fn keys_changed_between(
     archive: &Archive,
     revision: i64,
+    end: i64,
     place: &Path,
     options: &EngineOptions,
 ) -> Result<Option<u64>, ReplayError> {
@@ -143,7 +145,8 @@ pub async fn keys_changed_since(
     if route::header_of(archive, &newest.begin).await?.compacted > revision {
         return Ok(None);
     }
-    let (_, store) = follow(archive, Until::Newest, place, options, &BTreeSet::new(), &|_, _| {}).await?;
+    let (_, store) =
+        follow(archive, Until::Revision(end), place, options, &BTreeSet::new(), &|_, _| {}).await?;
     blocking(move || match store.keys_changed_since(revision) {
         Ok(keys) => Ok(Some(keys)),
         Err(ReadError::Compacted { .. }) => Ok(None),

@@ -208,7 +208,7 @@ async fn a_slip_is_undone_while_the_cluster_goes_on_and_an_archive_gives_any_mom
     let time = format!("@{}", time_of(&cluster, good).await);
 
     operator.ok("kvorum del config/mode && kvorum put config/port 80", &cluster).await;
-    operator.read_as("--at '10m ago'", &format!("--yes --at {time}"));
+    operator.read_as("--since '10m ago'", &format!("--yes --since {time}"));
     operator.read_as("'10m ago'", &time);
     // Nobody is asked without a terminal.
     operator.read_as("Put these keys back as of revision 1204? [y/N] y", "…");

@@ -44,9 +44,12 @@ async fn a_new_cluster_goes_on_with_the_revisions_the_history_and_the_leases_of_
     new.place_node(1);
     let data = new.nodes[&1].data_dir();
     let data = data.to_str().unwrap();
-    cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
+    let told = cli.ok(&["restore", "--from", file, "--data-dir", data, "--keep-revisions"]).await;
+    assert!(told.contains("--http-addr HOST:PORT --grpc-addr HOST:2379\n"), "{told}");
     new.node(1).start().await;
     new.leader().await;
+    // It has the history from revision 1 on, and yet it did not begin empty.
+    assert_eq!(Cli::of(&new).code(&["diff", "--from", "1d ago"]).await, Some(3));
 
     // More at once than a transaction has operations side by side.
     cli.ok(&["del", "--prefix", "k-many-"]).await;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
+use crate::manual::Operator;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
@@ -53,7 +54,7 @@ async fn a_prefix_comes_back_as_it_was_and_takes_no_write_back_that_it_has_not_s
         })
     };
     let at = format!("@{time_ms}");
-    let output = cli.output(&["restore", "--prefix", "config/", "--at", &at, "--yes", "--json"], b"").await;
+    let output = cli.output(&["undo", "config/", "--since", &at, "--exact", "--yes", "--json"], b"").await;
     is_over.store(true, Ordering::Relaxed);
     writer.await.unwrap();
     // With 4, the busy key was written meanwhile.
@@ -72,14 +73,71 @@ async fn a_prefix_comes_back_as_it_was_and_takes_no_write_back_that_it_has_not_s
 
     // Now that nobody writes, the same again brings the rest back.
     let revision = good.to_string();
-    cli.ok(&["restore", "--prefix", "config/", "--to-revision", &revision, "--yes"]).await;
+    cli.ok(&["undo", "config/", "--since", &revision, "--exact", "--yes"]).await;
     assert_all_good(&cluster).await;
 
     cli.ok(&["del", "--prefix", "config/1"]).await;
-    let told = cli.ok(&["restore", "--prefix", "config/", "--from", backup, "--yes"]).await;
+    let told = cli.ok(&["undo", "config/", "--archive", backup, "--yes"]).await;
     assert!(told.contains("\nput back 1000 keys at revision "), "{told}");
     assert_all_good(&cluster).await;
     let told = cli.ok(&["diff", "--archive", backup, "--from", "1", "--prefix", BUSY]).await;
     assert!(told.ends_with("\n+ config/0000\tgood\n"), "{told}");
     cluster.settle().await;
+}
+
+/// Runs a deletion, and gives the line that it prints, with the answer to its question.
+async fn line_of(deletion: &str, operator: &Operator, cluster: &TestCluster) -> String {
+    let printed = operator.ok(deletion, cluster).await;
+    let line = printed.lines().find_map(|line| line.strip_prefix("to undo: "));
+    line.unwrap_or_else(|| panic!("{printed}")).replacen("kvorum undo", "kvorum undo --yes", 1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_line_that_a_deletion_prints_undoes_that_deletion_and_nothing_that_came_later() {
+    let cluster = Builder::new().form(1).await;
+    let (cli, mut operator) = (Cli::of(&cluster), Operator::new());
+    let prefix = "-it's $HOME \"ü\" *\\/\n";
+    operator.set("P", prefix);
+    let puts = [&format!("{prefix}c"), "y", "z"].map(|key| json!({ "put": { "key": key, "value": "txn" } }));
+    let deletions = ["a", "b"].map(|key| json!({ "delete": { "key": format!("{prefix}{key}") } }));
+    operator.set("TXN", &json!({ "then": ([&puts[..], &deletions].concat()) }).to_string());
+    let keys = async || {
+        let all = cluster.scan(1, "", "linearizable").await;
+        let all =
+            all.iter().map(|(key, found)| format!("{}={}", key.trim_start_matches(prefix), found.value));
+        all.collect::<Vec<_>>().join(" ")
+    };
+    let run = async |script: &str| operator.ok(&format!("set -e; {script}"), &cluster).await;
+
+    run(r#"for k in a b c; do kvorum put -- "$P$k" old; done"#).await;
+    // The line has to find the cluster by itself.
+    let deletion = format!(r#"kvorum del --prefix --endpoints {} -- "$P""#, cluster.addr(1));
+    let line = line_of(&deletion, &operator, &cluster).await;
+    run(r#"for k in b d; do kvorum put -- "$P$k" theirs; done"#).await;
+    let told = run(&format!("unset KVORUM_ENDPOINTS; {line}")).await;
+    assert!(told.contains("left alone, written since: ") && told.contains("put back 2 keys"), "{told}");
+    assert_eq!(keys().await, "a=old b=theirs c=old d=theirs");
+
+    // A transaction is undone with what it put, and later deletions stay as they are.
+    let line = line_of(r#"printf %s "$TXN" | kvorum txn -"#, &operator, &cluster).await;
+    run(r#"kvorum put z theirs; kvorum del -- "$P"c; kvorum del -- "$P"d"#).await;
+    run(&line).await;
+    assert_eq!(keys().await, "a=old b=theirs z=theirs");
+
+    // Without an end, only keys that were created since are somebody's own.
+    let since = cluster.settle().await.revision;
+    run(r#"kvorum del --prefix -- "$P"; for k in "$P"b x y z; do kvorum put -- "$k" later; done"#).await;
+    run(&format!("kvorum undo '' --since {since} --yes")).await;
+    assert_eq!(keys().await, "a=old b=later x=later y=later z=theirs");
+    let line = line_of(&format!("kvorum undo '' --since {since} --yes --exact"), &operator, &cluster).await;
+    assert_eq!(keys().await, "a=old b=theirs z=theirs");
+    run(&line).await;
+    assert_eq!(keys().await, "a=old b=later x=later y=later z=theirs");
+
+    // The cluster is younger than a day.
+    let told = cli.ok(&["diff", "--from", "1d ago"]).await;
+    assert!(told.contains("empty beginning") && told.ends_with("+ z\ttheirs\n"), "{told}");
+    assert_eq!(cli.code(&["undo", "", "--since", "1d ago", "--exact", "--yes"]).await, Some(3));
+    cli.ok(&["compact", "3"]).await;
+    assert_eq!(cli.code(&["diff", "--from", "1d ago"]).await, Some(3));
 }

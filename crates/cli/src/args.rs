@@ -140,7 +140,7 @@ pub(crate) fn read_secret(path: &Path, what: &str, code: &str, hint: &str) -> Re
 /// Where the cluster is and how to speak to it.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output")]
-pub struct ConnectionArgs {
+pub(crate) struct ConnectionArgs {
     /// Nodes to speak to; any node takes any call
     #[arg(
         long,
@@ -150,7 +150,7 @@ pub struct ConnectionArgs {
         default_value = "127.0.0.1:21001"
     )]
     endpoints: Vec<String>,
-    /// How long the command may take: 500ms, 10s, 2m; of scan, history, diff, restore, export,
+    /// How long the command may take: 500ms, 10s, 2m; of scan, history, diff, undo, export,
     /// snapshot, watch, lock, elect and import each call, of lease keep-alive the first one, of
     /// backup create the time until a node begins to send
     /// [default: 10s; member add, member replace and snapshot: 5m; watch, lock, elect, import
@@ -176,12 +176,6 @@ pub struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// For a command that has its own option for JSON.
-    pub(crate) fn new(connection: ConnectionArgs, json: bool) -> Self {
-        let form = if json { Format::Json } else { Format::Text };
-        Self { connection, output: OutputArgs { form, json } }
-    }
-
     /// These options if the command speaks to the cluster, and in any case the form of what is printed.
     pub(crate) fn used_if(&self, asks_nodes: bool) -> (Option<&Self>, Format) {
         (asks_nodes.then_some(self), self.output.form)

@@ -100,7 +100,7 @@ fn incomplete(gaps: &[Gap]) -> Failure {
     });
     let details = json!({ "left_out": details.collect::<Vec<_>>() });
     Failure::new(Exit::ConditionFailed, "damaged", message).with(details).hint(
-        "a backup or an archive may have them: `kvorum restore --prefix` puts keys back; single keys between \
+        "a backup or an archive may have them: `kvorum undo --archive` puts keys back; single keys between \
          these can be there for `kvorum get`",
     )
 }

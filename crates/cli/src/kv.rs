@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, cell, escape, item_json};
+use crate::past::Repeated;
 
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
@@ -38,7 +39,8 @@ pub(crate) const DEL_HELP: &str = help!(
   kvorum del lock --if-revision 41
   kvorum del --prefix tmp/
 
-Deleting a key that does not exist is done at once: exit code 0, `deleted 0`."
+Deleting a key that does not exist is done at once: exit code 0, `deleted 0`.
+Deleting several keys prints the line that undoes it, on standard error."
 );
 
 /// Arguments of `put`.
@@ -106,6 +108,8 @@ pub struct DelArgs {
     /// A token, unique to this write, with which it can be repeated safely; one is made unless given
     #[arg(long, value_name = "TOKEN")]
     idempotency_key: Option<String>,
+    #[command(flatten)]
+    repeated: Repeated,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -198,7 +202,8 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         &json,
         [&name.to_uppercase(), "DELETED", "REVISION"],
         [&escape(&key), &deleted, &revision],
-    )
+    )?;
+    if deleted > 1 { args.repeated.tell_undo(&key, revision, false, io) } else { Ok(()) }
 }
 
 /// Deletes all keys that begin with `prefix`, as one write.

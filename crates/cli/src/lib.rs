@@ -42,7 +42,6 @@ mod user;
 mod watch;
 
 use alarm::AlarmAction;
-pub use args::ConnectionArgs;
 use args::{ClientArgs, Format, help};
 use auth::AuthAction;
 use backup::BackupAction;
@@ -61,7 +60,7 @@ use man::ManArgs;
 use migrate::MigrateArgs;
 pub use output::counted;
 use output::{Io, Streams};
-use past::{DiffArgs, HistoryArgs, PutBackArgs};
+use past::{DiffArgs, HistoryArgs, UndoArgs};
 use quota::QuotaAction;
 use role::RoleAction;
 use scan::ScanArgs;
@@ -101,9 +100,9 @@ pub enum Command {
     /// Show which keys differ between two moments, and how
     #[command(after_help = past::DIFF_HELP)]
     Diff(Box<DiffArgs>),
-    /// Puts keys back as they were: a part of `restore`, which is no client command alone.
-    #[command(skip)]
-    PutBack(Box<PutBackArgs>),
+    /// Bring back keys that were deleted or overwritten
+    #[command(after_help = past::UNDO_HELP)]
+    Undo(Box<UndoArgs>),
     /// Grant, renew, show and revoke leases
     #[command(subcommand, after_help = lease::HELP)]
     Lease(Box<LeaseAction>),
@@ -202,7 +201,7 @@ impl Command {
             Self::Watch(args) => &args.client,
             Self::History(args) => return args.client.used_if(args.asks_nodes()),
             Self::Diff(args) => return args.client.used_if(args.asks_nodes()),
-            Self::PutBack(args) => &args.client,
+            Self::Undo(args) => &args.client,
             Self::Lease(action) => action.client(),
             Self::Lock(args) => &args.client,
             Self::Elect(args) => &args.client,
@@ -278,7 +277,7 @@ async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         Command::Watch(args) => watch::watch(*args, io).await,
         Command::History(args) => past::history(*args, io).await,
         Command::Diff(args) => past::diff(*args, io).await,
-        Command::PutBack(args) => past::put_back(*args, io).await,
+        Command::Undo(args) => past::undo(*args, io).await,
         Command::Lease(action) => lease::lease(*action, io).await,
         Command::Lock(args) => lock::lock(*args, io).await,
         Command::Elect(args) => lock::elect(*args, io).await,

@@ -9,11 +9,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use kvorum_client::{OperationResult, TxnOptions};
-use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
+use crate::past::Repeated;
 use clauses::Clauses;
 
 pub(crate) const HELP: &str = help!(
@@ -54,21 +55,23 @@ pub struct TxnArgs {
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
     consistency: ConsistencyArg,
     #[command(flatten)]
+    repeated: Repeated,
+    #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
 pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let options = TxnOptions { idempotency_key: args.idempotency_key, consistency: args.consistency.into() };
-    let answer = match &args.file {
-        None => client.txn_with(&args.clauses.txn, options).await,
+    let (sent, answer) = match &args.file {
+        None => (args.clauses.txn.json(), client.txn_with(&args.clauses.txn, options).await),
         Some(path) => {
             let document = read_document(path, io)?;
             // The cluster judges its content.
-            serde_json::from_slice::<IgnoredAny>(&document).map_err(|error| {
+            let sent = serde_json::from_slice(&document).map_err(|error| {
                 Failure::new(Exit::Usage, "input", format!("the transaction is no JSON document: {error}"))
             })?;
-            client.txn_document(document, options).await
+            (sent, client.txn_document(document, options).await)
         }
     };
     let answer = answer.map_err(Failure::of_write)?;
@@ -82,7 +85,40 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             print(&answer.results, io)?;
         }
     }
+    let (deleted, has_put) = written(&answer.results);
+    if deleted > 1 {
+        args.repeated.tell_undo(shared_prefix(&sent).unwrap_or_default(), answer.revision, has_put, io)?;
+    }
     if answer.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
+}
+
+/// How many keys were deleted, and whether any was put.
+fn written(results: &[OperationResult]) -> (u64, bool) {
+    let each = results.iter().map(|result| match result {
+        OperationResult::Put { .. } => (0, true),
+        OperationResult::Delete { deleted, .. } => (*deleted, false),
+        OperationResult::Get { .. } => (0, false),
+        OperationResult::Txn { results, .. } => written(results),
+    });
+    each.fold((0, false), |all, one| (all.0 + one.0, all.1 || one.1))
+}
+
+/// Bytes with which every key begins that the transaction `txn` may write; `None` if it only reads.
+fn shared_prefix<'a>(txn: &'a Value) -> Option<&'a [u8]> {
+    let shared = |one: &'a [u8], other: &'a [u8]| {
+        one.split_at(one.iter().zip(other).take_while(|(one, other)| one == other).count()).0
+    };
+    let operations = ["then", "else"].into_iter().filter_map(|branch| txn.get(branch)?.as_array()).flatten();
+    let prefixes = operations.filter_map(|operation| {
+        let Some(write) = operation.get("put").or(operation.get("delete")) else {
+            return shared_prefix(operation.get("txn")?);
+        };
+        // Keys in Base64 and open ranges count as beginning with anything.
+        let text = |name| write.get(name)?.as_str().map(str::as_bytes);
+        let range = text("start").zip(text("end")).map(|(start, end)| shared(start, end));
+        Some(text("key").or(text("prefix")).or(range).unwrap_or_default())
+    });
+    prefixes.reduce(shared)
 }
 
 fn outcome(succeeded: bool) -> &'static str {

@@ -105,13 +105,18 @@ impl Archived {
         Ok((Replay { made, obstacles, missed_ms, unsealed_until_ms: self.unsealed_until_ms }, store))
     }
 
-    /// How many keys hold something else in the newest state than at `revision`; `None` if its history does
+    /// How many keys hold something else at the revision `end` than at `revision`; `None` if the history does
     /// not go back so far. Makes that state in the folder `place` in place of what is there.
-    pub(super) fn keys_changed_since(&self, revision: i64, place: &Path) -> Result<Option<u64>, ReplayError> {
+    pub(super) fn keys_changed_between(
+        &self,
+        revision: i64,
+        end: i64,
+        place: &Path,
+    ) -> Result<Option<u64>, ReplayError> {
         fs::remove_dir_all(place)
             .map_err(|error| StorageError::file("removing the folder", place, &error))?;
         create_dir(place)?;
-        self.runtime.block_on(replay::keys_changed_since(&self.archive, revision, place, &OPTIONS))
+        self.runtime.block_on(replay::keys_changed_between(&self.archive, revision, end, place, &OPTIONS))
     }
 }
 

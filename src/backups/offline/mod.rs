@@ -10,8 +10,7 @@
 //!   (`archived.rs`) of each cluster (`choice.rs`). With an earlier revision it takes back what came later.
 //! - `recover.rs` takes the folder of the best survivor, when a majority of the voters is gone for good,
 //!   and applies what its log still holds.
-//! - `back.rs` makes no folder: `kvorum restore --prefix` puts keys back into the running cluster, through
-//!   the client. `past.rs` opens stored states for it, and for the client's commands that read archives.
+//! - `past.rs` makes no lasting folder: it opens stored states for `kvorum undo`, `diff` and `history`.
 //! - Of new clusters, revisions go on far above all that clients can have seen, and everything before is
 //!   compacted. Otherwise revisions would repeat: programs that watch from one they remember would miss
 //!   changes and not know it. So they would if a backup was restored for the second time, after the first
@@ -21,7 +20,6 @@
 //! start, which says what to repeat. The lock of the folder keeps nodes and other commands out meanwhile.
 
 mod archived;
-mod back;
 mod choice;
 mod etcd;
 mod leap;
@@ -52,7 +50,7 @@ pub fn restore(args: &RestoreArgs) -> u8 {
     if let Err(failure) = args.check() {
         return failure.tell(args.form(), USAGE);
     }
-    back::put_back(args).unwrap_or_else(|| tell(args.form(), restore::restore(args)))
+    tell(args.form(), restore::restore(args))
 }
 
 /// Opens the archive that a client's command reads, if it names one. Blocks until that is there.
@@ -61,8 +59,9 @@ pub fn restore(args: &RestoreArgs) -> u8 {
 /// The exit code, when that fails; the reason is printed.
 pub fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> {
     let form = if command.prints_json() { Format::Json } else { Format::Text };
-    let opened = command.open_stored(|archive, moment| past::open(&past::source_of(archive, moment)));
-    opened.map_err(|failure| failure.tell(form, FAILED))
+    command.open_stored(|archive, moment| {
+        past::open(&past::source_of(archive, moment)).map_err(|failure| failure.tell(form, FAILED))
+    })
 }
 
 /// Carries out `kvorum recover`, prints what came of it and gives the exit code.

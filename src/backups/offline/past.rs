@@ -1,8 +1,8 @@
 //! Stored states as the client's commands read them.
 //!
-//! `kvorum history` and `kvorum diff` with `--archive`, and `kvorum restore --prefix` with `--from`, read a
-//! backup, a snapshot of etcd or an archive. The client knows none of these formats: the wanted state is
-//! made among temporary files here, and handed to it open.
+//! `kvorum history`, `diff` and `undo` with `--archive` read a backup, a snapshot of etcd or an archive. The
+//! client knows none of these formats: the wanted state is made among temporary files here, and handed to it
+//! open.
 
 use bytes::Bytes;
 use kvorum_cli::moment::Moment;
@@ -43,7 +43,7 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
         // Nothing comes of it that would last.
         skip_hash_check: true,
         keep_revisions: false,
-        running: None,
+        running: archive.running.clone(),
     }
 }
 

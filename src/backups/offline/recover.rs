@@ -161,7 +161,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     }
     lines.push(format!("recovered: revision {revision}, which goes on at {bumped}"));
     lines.extend(chosen.farewell());
-    lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), asks_callers));
+    lines.extend(next_steps(chosen.data.root(), chosen.data.node_id(), asks_callers, false));
     if let Some(told) = json.as_object_mut() {
         told.insert("revision".to_owned(), revision.into());
         told.insert("bumped_revision".to_owned(), bumped.into());
@@ -236,7 +236,7 @@ fn finish_again(data: &DataDir, is_wanted: bool) -> Result<Report, Failure> {
     }
     let folder = data.root().display().to_string();
     let mut lines = vec![format!("{folder} is recovered or restored already.")];
-    lines.extend(next_steps(data.root(), data.node_id(), false));
+    lines.extend(next_steps(data.root(), data.node_id(), false, false));
     Ok(Report { lines, json: json!({ "folders": [], "chosen": folder, "recovered": true }) })
 }
 

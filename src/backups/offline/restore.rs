@@ -1,14 +1,15 @@
 //! `kvorum restore`: the data folder of a new cluster, made of a backup, a snapshot of etcd or an archive.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
 use kvorum_backup::Header;
 use kvorum_cli::counted;
 use kvorum_cli::moment::written_time;
+use kvorum_cli::past::undo_line;
 use serde_json::{Value, json};
 
-use super::back::BackArgs;
 use super::leap::unseen_revision;
 use super::outcome::{Failure, Format, OutputArgs, Report};
 use super::site::Site;
@@ -27,35 +28,26 @@ pub const HELP: &str = "Examples:
   kvorum restore --from etcd.db --data-dir /var/lib/kvorum
   kvorum restore --from s3://backups/kvorum --data-dir /var/lib/kvorum --at '2026-12-12 14:03'
   kvorum restore --from s3://backups/kvorum --at '10m ago' --dry-run    look, and keep nothing
-  kvorum restore --prefix config/ --at '10m ago'       keys of the running cluster, as they were
-  kvorum restore --prefix config/ --at '3d ago' --from s3://backups/kvorum
 
 An archive is the target that nodes have as --backup-to: it has every moment. A dry run tells
 what would be lost, and proves the hashes of what it has read.
 
-With --prefix no data folder is made: the keys that begin with it come back into the running
-cluster, by ordinary writes. It shows what differs, asks, and leaves alone what somebody has
-written meanwhile. Their past is the cluster's own, which reaches back for 24 hours unless it is
-configured otherwise, or that of --from. Keys whose leases have ended come back without one.
+It speaks to no node and touches no cluster: `kvorum serve --data-dir DIR` then starts the first
+node of a new one. Revisions go on far above all that were there, so that programs which remember
+later ones read everything anew. With --keep-revisions they stay as they are, for a cluster that
+follows the etcd of which the snapshot is: see `kvorum migrate`.
 
-Without --prefix it speaks to no node and touches no cluster: `kvorum serve --data-dir DIR`
-then starts the first node of a new one. Revisions go on far above all that were there, so that
-programs which remember later ones read everything anew. With --keep-revisions they stay as
-they are, for a cluster that follows the etcd of which the snapshot is: see `kvorum migrate`.
+To bring keys back into a cluster that is running, see `kvorum undo`.
 
 Exit codes:
   0  done
   1  failed; there is no data folder then
   2  the command line is wrong
-  3  of --prefix: no node knows which revision there was at that time
-  4  of --prefix: some keys were written meanwhile, and are left alone
-  5  of --prefix: the cluster is unavailable
   141  whoever read the output has gone
 ";
 
-/// The two ways to call it. What they need is checked here, with a word on the way on.
-const USAGE: &str = "kvorum restore --from <FILE-OR-TARGET> --data-dir <DIR> [OPTIONS]
-       kvorum restore --prefix <PREFIX> --at <TIME> [OPTIONS]";
+/// The options that are needed are checked here and not by Clap, so that a refusal can say how to go on.
+const USAGE: &str = "kvorum restore --from <FILE-OR-TARGET> --data-dir <DIR> [OPTIONS]";
 
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
@@ -75,13 +67,17 @@ pub struct RestoreArgs {
     )]
     id: NodeId,
     /// Restore and prove all of it in a folder that is removed afterwards: in --data-dir, or else where the
-    /// system keeps temporary files; with --prefix only show what differs
+    /// system keeps temporary files
     #[arg(long)]
-    pub(super) dry_run: bool,
+    dry_run: bool,
     #[command(flatten)]
     output: OutputArgs,
-    #[command(flatten)]
-    pub(super) back: BackArgs,
+    /// Refused, with the line of `kvorum undo` that is meant
+    #[arg(long, hide = true)]
+    prefix: Option<OsString>,
+    /// Comes with --prefix
+    #[arg(long, hide = true, requires = "prefix")]
+    yes: bool,
 }
 
 impl RestoreArgs {
@@ -91,19 +87,29 @@ impl RestoreArgs {
 
     /// Refuses a command line that does not say what is to come back, or where.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let (message, hint) = match (&self.source.from, &self.data_dir) {
-            _ if self.back.is_wanted() => return Ok(()),
-            (None, _) => (
-                "it is not said what is to come back",
-                "--prefix PREFIX puts keys of the running cluster back as they were; --from FILE-OR-TARGET \
-                 with --data-dir DIR makes a new cluster of a backup or an archive",
+        let SourceArgs { from, at, to_revision, .. } = &self.source;
+        let (message, hint) = match (&self.prefix, from, &self.data_dir) {
+            (Some(prefix), ..) => {
+                let since = to_revision.map(|revision| revision.to_string()).or(at.map(written_time));
+                let since = since.or_else(|| from.is_none().then(|| "10m ago".to_owned()));
+                let options = [("--since", since), ("--archive", from.clone())];
+                let words = options.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?]));
+                let line = undo_line(&prefix.to_string_lossy(), words.flatten());
+                ("`restore` makes a data folder; `undo` brings keys back", format!("run `{line}`"))
+            }
+            (None, None, _) => (
+                "--from is missing",
+                "`kvorum restore --from FILE-OR-TARGET --data-dir DIR` makes a new cluster out of a backup \
+                 or an archive; `kvorum undo` brings keys back into the running one"
+                    .to_owned(),
             ),
-            (Some(_), None) if !self.dry_run => (
-                "it is not said where the new cluster's data folder is to be",
-                "name it with --data-dir DIR; or add --dry-run to look and keep nothing, or --prefix \
-                 PREFIX to put keys back into the running cluster",
+            (None, Some(_), None) if !self.dry_run => (
+                "--data-dir is missing",
+                "name the new cluster's folder with --data-dir DIR, or add --dry-run to look and keep \
+                 nothing; `kvorum undo` brings keys back into the running cluster"
+                    .to_owned(),
             ),
-            (Some(_), _) => return Ok(()),
+            (None, Some(_), _) => return Ok(()),
         };
         Err(Failure::new("invalid_input", message).hint(hint))
     }
@@ -158,7 +164,7 @@ impl Restored {
         complete_state(state)?;
         let mut remarks = origin.remarks();
         if let (Source::Archive(archived), None, true) = (source, keys_left_out, args.dry_run) {
-            match archived.keys_changed_since(revision, &place) {
+            match archived.keys_changed_between(revision, origin.newest(), &place) {
                 Ok(keys) => keys_left_out = keys,
                 Err(error) => remarks.push(format!("the newest state can't be restored: {error}")),
             }
@@ -196,7 +202,7 @@ impl Restored {
                     "clients read everything anew"
                 };
                 lines.push(format!("goes on: at revision {bumped}; {clients}"));
-                lines.extend(next_steps(folder, args.id, *asks_callers));
+                lines.extend(next_steps(folder, args.id, *asks_callers, matches!(origin, Origin::Etcd(_))));
             }
             Some(_) | None => lines.push("nothing was kept of it, as this was a dry run".to_owned()),
         }
@@ -277,15 +283,16 @@ impl Restored {
     }
 }
 
-/// How a cluster is made of the folder.
-pub(super) fn next_steps(folder: &Path, id: NodeId, asks_callers: bool) -> Vec<String> {
+/// How a cluster is made of the folder. One that comes from an etcd needs a port for etcd's clients.
+pub(super) fn next_steps(folder: &Path, id: NodeId, asks_callers: bool, was_etcd: bool) -> Vec<String> {
+    let grpc = if was_etcd { " --grpc-addr HOST:2379" } else { "" };
     let (folder, other) = (folder.display(), if id == 2 { 3 } else { 2 });
     let mut lines = vec![
         String::new(),
         "Start the node. Others will call it at the address that it has then:".to_owned(),
-        format!("  kvorum serve --data-dir {folder} --http-addr HOST:PORT"),
+        format!("  kvorum serve --data-dir {folder} --http-addr HOST:PORT{grpc}"),
         "Then add others, each with an id of its own and an empty folder:".to_owned(),
-        format!("  kvorum serve --id {other} --join HOST:PORT --data-dir DIR"),
+        format!("  kvorum serve --id {other} --join HOST:PORT --data-dir DIR{grpc}"),
         "Where it takes the place of an etcd, start it by the options of that one, and add others by"
             .to_owned(),
         "`etcdctl member add`.".to_owned(),

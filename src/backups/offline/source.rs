@@ -23,14 +23,14 @@ pub(super) struct SourceArgs {
     /// The backup, the snapshot of etcd, or the archive: a folder or `s3://BUCKET/PREFIX`
     #[arg(long, value_name = "FILE-OR-TARGET")]
     pub(super) from: Option<String>,
-    /// Go back to this time, as in '2026-12-12 14:03', which is UTC, or '2h ago'; for an archive or --prefix
+    /// Go back to this time, as in '2026-12-12 14:03', which is UTC, or '2h ago'; for an archive
     #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "to_revision")]
     pub(super) at: Option<u64>,
     /// Go back to this revision [default: the last one]
     #[arg(long, value_name = "N", value_parser = RangedI64ValueParser::<i64>::new().range(1..))]
     pub(super) to_revision: Option<i64>,
     /// The cluster, if the archive has several [default: the last one of those that were restored from each
-    /// other; with --prefix the running one]
+    /// other]
     #[arg(long, value_name = "ID")]
     pub(super) cluster: Option<String>,
     /// The file with the key with which the archive is sealed
@@ -52,11 +52,6 @@ pub(super) struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Whether it is an archive, and no cluster in it is named.
-    pub(super) fn may_have_several_clusters(&self) -> bool {
-        self.cluster.is_none() && self.from.as_deref().is_some_and(Target::is_target)
-    }
-
     /// Looks at the source and refuses what can be refused before anything is made.
     pub(super) fn look(&self) -> Result<Source, Failure> {
         let Some(from) = &self.from else {
@@ -102,8 +97,9 @@ impl SourceArgs {
     fn refuse_for_archives(&self, file: &str) -> Result<(), Failure> {
         if self.at.is_some() {
             let message = format!("{file} is a single file, which knows no times but its own");
-            let hint = "name a revision with --to-revision, for `kvorum backup list` tells which one was the \
-                        last when; or the archive that nodes have as --backup-to, which has every moment";
+            let hint = "name a revision in place of the time (`restore` takes it as --to-revision; `kvorum \
+                        backup list` shows each backup's), or the archive that nodes have as --backup-to, \
+                        which has every moment";
             return Err(unusable(message).hint(hint));
         }
         if self.cluster.is_some() || self.key_file.is_some() {

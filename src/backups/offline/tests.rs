@@ -135,10 +135,15 @@ fn a_command_line_that_leaves_out_what_or_where_is_refused_with_the_way_on() {
     let check = |words: &[&str]| parsed::<RestoreArgs>(words).check();
     for words in [&["--at", "10m ago"][..], &["--at", "10m ago", "--from", "s3://backups/kvorum"]] {
         let hint = check(words).unwrap_err().hint.unwrap();
-        assert!(hint.contains("--data-dir") && hint.contains("--prefix"), "{hint}");
+        assert!(hint.contains("--data-dir") && hint.contains("kvorum undo"), "{hint}");
     }
-    for words in [&["--from", "a", "--data-dir", "b"][..], &["--from", "a", "--dry-run"], &["--prefix", "a"]]
-    {
+    for (words, line) in [
+        (&["--prefix", "a b", "--to-revision", "7", "--yes"][..], "`kvorum undo 'a b' --since 7`"),
+        (&["--prefix", "a", "--from", "kv.backup"], "`kvorum undo a --archive kv.backup`"),
+    ] {
+        assert!(check(words).unwrap_err().hint.unwrap().ends_with(line), "{line}");
+    }
+    for words in [&["--from", "a", "--data-dir", "b"][..], &["--from", "a", "--dry-run"]] {
         check(words).unwrap();
     }
 }

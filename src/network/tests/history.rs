@@ -55,9 +55,12 @@ fn times_lead_to_revisions_and_back_once_they_are_noted() {
     let t = Fixture::new();
     t.put(b"k", b"v");
     let moment = |query: &str| t.call("GET", &format!("/v1/moments?{query}"), "").json();
-    assert_eq!(moment("at=1"), json!({"revision": null, "time_ms": null}));
     // Far ahead, so that it is the last one.
     eventually(|| moment("at=99999999999999")["revision"] == 2);
+    let before = moment("at=1");
+    let oldest = moment(&format!("revision={}", before["oldest"]["revision"]));
+    let oldest = json!({"revision": oldest["revision"], "time_ms": oldest["time_ms"], "began_empty": true});
+    assert_eq!(before, json!({"revision": null, "time_ms": null, "oldest": oldest}));
     let noted = moment("revision=2");
     let time_ms = noted["time_ms"].as_u64().unwrap();
     assert_eq!(moment(&format!("at={time_ms}")), noted);

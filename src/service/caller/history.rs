@@ -9,6 +9,7 @@ use crate::access::Request;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::mvcc::{Versions, VersionsQuery};
+use crate::store::refounding::began_empty;
 
 /// Versions of a key, and when they were made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +59,21 @@ impl Caller {
         let moments = &self.service.backups.moments;
         let revision = moments.revision_at(time_ms);
         Ok(NotedMoment { revision, time_ms: revision.and_then(|revision| moments.time_of(revision)) })
+    }
+
+    /// The oldest moment that this node has noted and can still read, and whether an empty cluster was the
+    /// beginning of what it can read.
+    ///
+    /// # Errors
+    /// When the caller may not look at the cluster's state, or the storage fails.
+    pub async fn beginning(&self) -> Result<(NotedMoment, bool), Error> {
+        self.may_look().await?;
+        let node = &self.service.node;
+        let store = node.store.store();
+        let first = self.service.backups.moments.first_from(store.compacted_revision());
+        let (revision, time_ms) = first.map(|first| (first.revision, first.time_ms)).unzip();
+        let is_empty = began_empty(&store).map_err(|error| node.why_not_read(error.into()))?;
+        Ok((NotedMoment { revision, time_ms }, is_empty))
     }
 
     /// When this node had `revision` first.

@@ -162,3 +162,17 @@ async fn del_of_an_absent_key_is_done_and_counts_nothing() {
     let shown: serde_json::Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!(shown, json!({ "key": "k", "revision": 8, "deleted": 0 }));
 }
+
+#[tokio::test]
+async fn the_line_that_undoes_a_deletion_goes_to_the_same_cluster_and_holds_no_secret() {
+    let answer = |deleted: u64| {
+        let results = json!([{ "delete": { "revision": 8, "deleted": deleted } }]);
+        Step::reply(200, json!({ "revision": 8, "succeeded": true, "results": results }).to_string())
+    };
+    let line = ["del", "--prefix", "it's\n", "--user", "bob:hush", "--cluster-secret", "hush", "--json"];
+    let (_, captured, node) = run(answer(2), &line).await;
+    let undo = format!(r"kvorum undo 'it'\''s' --since 7 --until 8 --endpoints {} --user bob", node.addr());
+    assert_eq!(captured.err(), format!("{}\n", json!({ "undo": undo })));
+    let (_, captured, _) = run(answer(1), &line).await;
+    assert_eq!(captured.err(), "");
+}

@@ -78,10 +78,10 @@ pub(crate) async fn diff(args: DiffArgs, io: &mut Io<'_>) -> Result<(), Failure>
         let client = args.client.client()?;
         // The later one first, so that nothing that is written meanwhile is between them.
         let to = match args.to {
-            Some(moment) => State::at(&client, moment).await?,
+            Some(moment) => State::seen_at(&client, moment).await?,
             None => State::now(&client, &prefix).await?,
         };
-        (State::at(&client, args.from).await?, to)
+        (State::seen_at(&client, args.from).await?, to)
     };
     let mut printer = Printer::new(args.keys_only);
     // A state that can't be read fails before anything is printed.

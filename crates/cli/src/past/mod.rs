@@ -1,15 +1,17 @@
 //! The past of keys: read, compared, and put back.
 //!
 //! `history` and `diff` read the running cluster's own past, or a stored one: that of a backup, a snapshot
-//! of etcd or an archive. `restore --prefix` puts keys of either back into the running cluster. The
-//! formats of stored pasts are not known here: whoever runs a command hands them in as a [`Past`].
+//! of etcd or an archive. `undo` puts keys of either back into the running cluster. The formats
+//! of stored pasts are not known here: whoever runs a command hands them in as a [`Past`].
 
+mod choice;
 mod compare;
 mod diff;
 mod history;
-mod restore;
+mod line;
 mod shown;
 mod state;
+mod undo;
 mod write;
 
 use std::fmt;
@@ -20,9 +22,9 @@ pub use kvorum_client::{History, Item, KeyVersion};
 
 pub(crate) use self::diff::{HELP as DIFF_HELP, diff};
 pub(crate) use self::history::{HELP as HISTORY_HELP, history};
-pub(crate) use self::restore::put_back;
-pub use self::restore::{PutBackArgs, running_cluster};
-pub use self::{diff::DiffArgs, history::HistoryArgs};
+pub(crate) use self::line::Repeated;
+pub(crate) use self::undo::{HELP as UNDO_HELP, undo};
+pub use self::{diff::DiffArgs, history::HistoryArgs, line::undo_line, undo::UndoArgs};
 use crate::Command;
 use crate::moment::Moment;
 
@@ -70,10 +72,11 @@ impl fmt::Debug for Stored {
     }
 }
 
-/// The stored past that a command reads in place of the running cluster's.
+/// The stored past that a command reads in place of the running cluster's own.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ArchiveArgs {
-    /// Read a backup, a snapshot of etcd or an archive (a folder or `s3://BUCKET/PREFIX`), and no node
+    /// Read a backup, a snapshot of etcd or an archive (a folder or `s3://BUCKET/PREFIX`), not the
+    /// cluster's own past
     #[arg(long, value_name = "FILE-OR-TARGET")]
     pub archive: Option<String>,
     /// The cluster, if the archive has several
@@ -85,21 +88,26 @@ pub struct ArchiveArgs {
     /// Take what that archive has from before this time without a seal: it had no key until then
     #[arg(long, value_name = "TIME", value_parser = crate::moment::parse_moment, requires = "key_file")]
     pub unsealed_until: Option<u64>,
+    /// The id of the running cluster, if keys come back into that.
+    #[arg(skip)]
+    pub running: Option<String>,
 }
 
 impl Command {
     /// Has `open` open the stored states that the command is to read, if it names an archive: each at a
-    /// moment, or else as it was last. Do this before the command is run.
+    /// moment, or else as it was last. Do this before the command is run, and not in an asynchronous task.
     ///
     /// # Errors
-    /// The errors of `open`.
-    pub fn open_stored<E>(
+    /// The exit code of `open`, or of a cluster that had to be asked for its id; the reason is printed.
+    pub fn open_stored(
         &mut self,
-        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, E>,
-    ) -> Result<(), E> {
+        mut open: impl FnMut(&ArchiveArgs, Option<Moment>) -> Result<Stored, u8>,
+    ) -> Result<(), u8> {
         if let Self::History(args) = self {
             args.open_stored(&mut open)
         } else if let Self::Diff(args) = self {
+            args.open_stored(&mut open)
+        } else if let Self::Undo(args) = self {
             args.open_stored(&mut open)
         } else {
             Ok(())

@@ -17,6 +17,9 @@ use crate::moment::{Moment, now_ms, written_time};
 /// How far the clocks of this machine and the nodes may differ before a time counts as one to come.
 const CLOCK_DIFFERENCE_MS: u64 = 60_000;
 
+/// The revision of an empty cluster.
+const FIRST_REVISION: i64 = 1;
+
 /// Refusals of a read for its size.
 const TOO_MUCH: [&str; 2] = ["answer_too_large", "too_many_operations"];
 
@@ -34,7 +37,8 @@ pub(super) struct Running {
     client: Client,
     revision: i64,
     time_ms: Option<u64>,
-    is_now: bool,
+    /// A word on it, in place of its time.
+    label: Option<&'static str>,
 }
 
 impl State {
@@ -45,11 +49,22 @@ impl State {
         let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
         let revision = client.list(&options, None).await?.revision;
         let client = client.clone();
-        Ok(Self::Running(Box::new(Running { client, revision, time_ms: None, is_now: true })))
+        Ok(Self::Running(Box::new(Running { client, revision, time_ms: None, label: Some("now") })))
     }
 
-    /// The running cluster as it was at `moment`.
+    /// The running cluster as it was at `moment`, to go back to. A time before its birth is refused: going
+    /// back to that would delete everything.
     pub(super) async fn at(client: &Client, moment: Moment) -> Result<Self, Failure> {
+        Self::find(client, moment, false).await
+    }
+
+    /// The same, to look at. Before its birth, a cluster that began empty is as it began.
+    pub(super) async fn seen_at(client: &Client, moment: Moment) -> Result<Self, Failure> {
+        Self::find(client, moment, true).await
+    }
+
+    async fn find(client: &Client, moment: Moment, may_be_unborn: bool) -> Result<Self, Failure> {
+        let mut label = None;
         let revision = match moment {
             Moment::Revision(revision) => revision,
             Moment::Time(time_ms) if time_ms > now_ms() + CLOCK_DIFFERENCE_MS => {
@@ -59,14 +74,18 @@ impl State {
             }
             Moment::Time(time_ms) => match client.revision_at(time_ms).await? {
                 Agreement::Revision(revision) => revision,
-                Agreement::Unknown { .. } => return Err(unknown(time_ms)),
+                Agreement::Unknown { began_empty: true, .. } if may_be_unborn => {
+                    label = Some("the cluster's empty beginning");
+                    FIRST_REVISION
+                }
+                Agreement::Unknown { oldest, .. } => return Err(unknown(time_ms, oldest)),
                 Agreement::Disputed(told) => return Err(disputed(time_ms, &told)),
             },
         };
         // It is told to people, and found out by nothing that has to work.
         let time_ms = client.time_of(revision).await.unwrap_or_default();
         let client = client.clone();
-        Ok(Self::Running(Box::new(Running { client, revision, time_ms, is_now: false })))
+        Ok(Self::Running(Box::new(Running { client, revision, time_ms, label })))
     }
 
     pub(super) fn revision(&self) -> i64 {
@@ -88,8 +107,10 @@ impl State {
         let revision = format!("revision {}", self.revision());
         let time = self.time_ms().map(|time_ms| format!(" ({})", written_time(time_ms))).unwrap_or_default();
         match self {
-            Self::Running(running) if running.is_now => format!("{revision} (now)"),
-            Self::Running(_) => format!("{revision}{time}"),
+            Self::Running(running) => match running.label {
+                Some(label) => format!("{revision} ({label})"),
+                None => format!("{revision}{time}"),
+            },
             Self::Stored(past) => format!("{}, {revision}{time}", past.0.origin()),
         }
     }
@@ -220,10 +241,20 @@ pub(super) fn stored(message: &str) -> Failure {
     Failure::failed("storage", message)
 }
 
-fn unknown(time_ms: u64) -> Failure {
-    let message = format!("no node knows which revision there was at {}", written_time(time_ms));
-    Failure::new(Exit::NotFound, "not_found", message)
-        .hint("name a revision, as `kvorum history KEY` tells them; an archive may reach back further")
+fn unknown(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
+    let message = format!("the cluster's past does not reach back to {}", written_time(time_ms));
+    let message = match oldest {
+        // Rounded up, so that the time can be asked for as it is written.
+        Some((revision, time_ms)) => {
+            let time = written_time(time_ms.saturating_add(999));
+            format!("{message}; its oldest known moment is revision {revision}, at {time}")
+        }
+        None => message,
+    };
+    Failure::new(Exit::NotFound, "not_found", message).hint(
+        "name a later time, or a revision: `kvorum history KEY` lists them; an archive (--archive) may reach \
+         back further",
+    )
 }
 
 fn disputed(time_ms: u64, told: &[(u64, i64)]) -> Failure {
@@ -232,6 +263,6 @@ fn disputed(time_ms: u64, told: &[(u64, i64)]) -> Failure {
     let message = format!("the nodes don't agree on which revision there was at {time}: {told}");
     Failure::new(Exit::NotFound, "disputed", message).hint(
         "the clock of one was wrong, or it was down then: name a revision instead of the time \
-         (`restore --to-revision N`, `diff --from N`); `kvorum history KEY` tells those of a key",
+         (`undo --since N`, `diff --from N`); `kvorum history KEY` tells those of a key",
     )
 }

@@ -124,37 +124,65 @@ async fn a_diff_tells_what_differs_and_reads_no_value_that_was_not_written() {
 }
 
 /// Puts all keys back as they were at revision 5.
-async fn put_back(
-    node: &Scripted,
-    captured: &mut Captured,
-    choose: impl FnOnce(PutBackArgs) -> PutBackArgs,
-) -> Exit {
-    let parsed = parse(&["get", "k", "--endpoints", node.addr()]).unwrap();
-    let connection = parsed.options().0.unwrap().connection.clone();
-    let args = PutBackArgs::of_cluster("".into(), Moment::Revision(5), connection);
-    let command = Command::PutBack(Box::new(choose(args)));
-    crate::run_with(command, clap::Command::default, &mut captured.io()).await
+async fn put_back(node: &Scripted, captured: &mut Captured, more: &[&str]) -> Exit {
+    captured.run(node, &[&["undo", "", "--since", "5", "--exact"], more].concat()).await
 }
 
 #[tokio::test]
-async fn the_running_cluster_tells_its_id() {
+async fn keys_out_of_an_archive_are_those_of_the_running_cluster() {
     const STATUS: &str = r#"{"node_id":1,"cluster_id":"00000000000000ab","version":"0.1.0","addr":"a:1",
         "http_addr":"a:1","role":"leader","term":1,"leader_id":1,"last_log_index":1,"committed_index":1,
         "applied_index":1,"snapshot_index":null,"purged_index":null,"revision":1,"compacted_revision":0,
         "state_hash":"0000000000000000","data_bytes":0,"resident_bytes":0,"uptime_seconds":1}"#;
 
     let node = Scripted::steps([Step::reply(200, STATUS)]).await;
-    let connection = parse(&["get", "k", "--endpoints", node.addr()]).unwrap();
-    let connection = connection.options().0.unwrap().connection.clone();
-    let asking = tokio::task::spawn_blocking(move || running_cluster(&connection, false));
-    assert_eq!(asking.await.unwrap(), Ok(Some("00000000000000ab".to_owned())));
+    // A folder is an archive, which may have several clusters.
+    let line = ["undo", "k", "--archive", env!("CARGO_MANIFEST_DIR"), "--endpoints", node.addr()];
+    let mut command = parse(&line).unwrap();
+    let opening = tokio::task::spawn_blocking(move || {
+        let mut running = None;
+        let opened = command.open_stored(|archive, _| {
+            running.clone_from(&archive.running);
+            Ok(Stored::new(Archived))
+        });
+        opened.map(|()| running)
+    });
+    assert_eq!(opening.await.unwrap(), Ok(Some("00000000000000ab".to_owned())));
+}
+
+#[tokio::test]
+async fn a_time_before_the_cluster_began_is_its_empty_beginning_to_look_at_and_never_to_go_back_to() {
+    for began_empty in [true, false] {
+        let oldest = json!({ "revision": 3, "time_ms": 1_577_934_245_001_u64, "began_empty": began_empty });
+        let unknown = json!({ "revision": null, "time_ms": null, "oldest": oldest }).to_string();
+        let node = Scripted::start(move |request| {
+            let is_time = request.target.starts_with("/v1/moments?at=");
+            if is_time { Step::reply(200, unknown.as_str()) } else { cluster(request, "") }
+        });
+        let node = node.await;
+        let diff = ["diff", "--from", "2020-01-01"];
+        for line in [&diff[..], &["undo", "", "--since", "2020-01-01", "--exact", "--yes"]] {
+            let mut captured = Captured::default();
+            let exit = captured.run(&node, line).await;
+            if began_empty && line == diff {
+                assert!(captured.out().starts_with("--- revision 1 (the cluster's empty beginning)\n"));
+            } else {
+                assert_eq!((exit, captured.out()), (Exit::NotFound, ""), "{line:?}");
+                assert!(
+                    captured.err().contains("revision 3, at 2020-01-02 03:04:06 UTC"),
+                    "{}",
+                    captured.err()
+                );
+            }
+        }
+    }
 }
 
 #[tokio::test]
 async fn keys_come_back_at_one_revision_but_for_those_that_somebody_has_written_meanwhile() {
     let node = playing("d").await;
     let mut captured = Captured { typed: vec!["y"], ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, |args| args).await, Exit::ConditionFailed);
+    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::ConditionFailed);
     let out = captured.out();
     assert!(out.starts_with("--- revision 9 (now)\n+++ revision 5 "), "{out}");
     assert!(out.contains("\n- b\tnew\n+ b\told\n+ c\tgone\n- d\tmore\n3 keys differ: "), "{out}");
@@ -182,20 +210,20 @@ async fn keys_come_back_at_one_revision_but_for_those_that_somebody_has_written_
 async fn nothing_is_written_unless_that_is_wanted() {
     let node = playing("").await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, |args| args).await, Exit::Usage);
+    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::Usage);
     assert!(captured.err().contains("--yes"), "{}", captured.err());
     let mut captured = Captured { typed: vec!["no"], ..Captured::default() };
-    assert_eq!(put_back(&node, &mut captured, |args| args).await, Exit::Done);
+    assert_eq!(put_back(&node, &mut captured, &[]).await, Exit::Done);
     assert!(captured.out().ends_with("nothing was changed\n"), "{}", captured.out());
     let mut captured = Captured::default();
-    let dry_run = |args: PutBackArgs| args.dry_run(true).yes(true).json(true);
+    let dry_run = &["--dry-run", "--yes", "--json"];
     assert_eq!(put_back(&node, &mut captured, dry_run).await, Exit::Done);
     let told: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!((&told["written"], &told["dry_run"], &told["removed"]), (&json!(0), &json!(true), &json!(1)));
     assert!(writes(&node).is_empty());
 
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, |args| args.yes(true).json(true)).await, Exit::Done);
+    assert_eq!(put_back(&node, &mut captured, &["--yes", "--json"]).await, Exit::Done);
     let told: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!((&told["written"], &told["parts"]), (&json!(3), &json!([{ "revision": 11, "keys": 3 }])));
 }
@@ -210,7 +238,7 @@ async fn what_is_too_much_at_once_is_written_in_parts() {
     });
     let node = node.await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, |args| args.yes(true)).await, Exit::Done, "{}", captured.err());
+    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
     let parts = "put back 3 keys in parts:\n  revision 11: 1 key\n  revision 11: 2 keys\n";
     assert!(captured.out().ends_with(parts), "{}", captured.out());
 }
@@ -229,9 +257,9 @@ async fn a_run_that_breaks_off_says_how_to_go_on() {
     });
     let node = node.await;
     let mut captured = Captured::default();
-    assert_eq!(put_back(&node, &mut captured, |args| args.yes(true)).await, Exit::Failed);
+    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Failed);
     let err = captured.err();
-    assert!(err.contains("1 of 3 keys are back") && err.contains("--to-revision 5"), "{err}");
+    assert!(err.contains("1 of 3 keys are back") && err.contains("--since 5"), "{err}");
 }
 
 /// The state of revision 5, stored elsewhere.
@@ -281,7 +309,7 @@ async fn an_archive_is_read_without_a_node_and_opened_at_each_moment() {
     let run = async |line: &[&str]| {
         let mut command = parse(line).unwrap();
         let mut opened = Vec::new();
-        let done: Result<(), ()> = command.open_stored(|archive, moment| {
+        let done: Result<(), u8> = command.open_stored(|archive, moment| {
             opened.push((archive.archive.clone(), moment));
             Ok(Stored::new(Archived))
         });

@@ -14,6 +14,7 @@ use kvorum_client::{
 };
 use serde_json::Value;
 
+use super::choice::Named;
 use super::compare::Difference;
 use crate::failure::Failure;
 
@@ -23,8 +24,6 @@ const KEYS_AT_ONCE: usize = 2_000;
 const BYTES_AT_ONCE: usize = 3 << 20;
 /// Bytes that a key takes besides itself and its value.
 const BYTES_OF_ONE: usize = 200;
-/// The keys that were left alone are named up to so many.
-const NAMED: usize = 1_000;
 
 /// Refusals of a transaction for its size, which halves of it may not meet.
 const TOO_MUCH: [&str; 4] = ["too_large", "too_many_operations", "deletion_too_large", "scan_too_large"];
@@ -73,9 +72,8 @@ pub(super) struct Writer<'a> {
     /// Whether each lease lives that was asked for. A list of all would need the right to read others' keys.
     leases: BTreeMap<i64, bool>,
     pub(super) parts: Vec<Part>,
-    /// Keys that somebody has written meanwhile: how many, and the first ones.
-    pub(super) left_alone: u64,
-    pub(super) named: Vec<Bytes>,
+    /// Keys that somebody has written meanwhile.
+    pub(super) left_alone: Named,
     /// Keys that have come back without the lease that they had.
     pub(super) without_lease: u64,
 }
@@ -88,8 +86,7 @@ impl<'a> Writer<'a> {
             bytes: 0,
             leases: BTreeMap::new(),
             parts: Vec::new(),
-            left_alone: 0,
-            named: Vec::new(),
+            left_alone: Named::default(),
             without_lease: 0,
         }
     }
@@ -187,10 +184,9 @@ impl<'a> Writer<'a> {
         if keys > 0 {
             self.parts.push(Part { revision: answer.revision, keys });
         }
-        self.left_alone += changes.len() as u64 - keys;
-        let room = NAMED.saturating_sub(self.named.len());
-        let left_alone = changes.into_iter().zip(done).filter(|(_, done)| !done);
-        self.named.extend(left_alone.take(room).map(|(change, _)| change.key));
+        for (change, _) in changes.into_iter().zip(done).filter(|(_, done)| !done) {
+            self.left_alone.add(change.key);
+        }
         Ok(())
     }
 }

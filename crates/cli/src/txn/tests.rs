@@ -100,7 +100,8 @@ async fn text_has_the_outcome_first_and_a_line_for_each_operation() {
 #[tokio::test]
 async fn what_does_not_hold_is_told_by_the_exit_code_too() {
     let (exit, captured, _) = run(answer(false), "", &["txn", "--if", "k", "exists"]).await;
-    assert_eq!((exit, captured.err()), (Exit::ConditionFailed, ""));
+    assert_eq!(exit, Exit::ConditionFailed);
+    assert!(!captured.err().contains("error"), "{}", captured.err());
     assert!(captured.out().starts_with("not succeeded (revision 9)\n"), "{}", captured.out());
 }
 
@@ -128,5 +129,21 @@ fn clauses_that_mean_nothing_are_refused_with_how_to_write_them() {
         let words: Vec<_> = line.split(' ').collect();
         let error = parse(&words).expect_err(line);
         assert!(error.to_string().contains(expected) && error.exit_code() == 2, "{line}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_deletes_several_keys_tells_the_line_that_undoes_all_it_wrote() {
+    let range = json!({ "delete": { "start": "app/a", "end": "app/b" } });
+    for (other, prefix) in [
+        (json!({ "get": { "key": "elsewhere" } }), "app/"),
+        (json!({ "txn": { "else": [{ "put": { "key": "apple" } }] } }), "app"),
+        (json!({ "delete": { "start": "app/z" } }), "''"),
+        (json!({ "put": { "key_base64": "/w==" } }), "''"),
+    ] {
+        let document = json!({ "then": [range, other] }).to_string();
+        let (_, captured, node) = run(answer(true), &document, &["txn", "-"]).await;
+        let line = format!("kvorum undo {prefix} --since 8 --until 9 --exact --endpoints {}", node.addr());
+        assert_eq!(captured.err(), format!("to undo: {line}\n"));
     }
 }

@@ -109,6 +109,16 @@ fn an_archive_gives_back_the_state_of_a_time() {
     assert_eq!(times, [None, Some(NOON + 1_000), Some(NOON + 5_000), Some(NOON + 8_000)]);
 }
 
+#[test]
+fn keys_that_are_left_out_are_counted_up_to_the_end_that_was_told_although_the_archive_has_grown() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, place) = (write_archive(dir.path(), ONE, NOON), dir.path().join("place"));
+    fs::create_dir(&place).unwrap();
+    let archived = archived::Archived::open(text(&target), &parsed(&[])).unwrap();
+    let counted = [5, 11].map(|end| archived.keys_changed_between(4, end, &place).unwrap());
+    assert_eq!(counted, [Some(1), Some(2)]);
+}
+
 /// Runs what an archive is asked.
 fn run<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
@@ -123,7 +133,6 @@ fn chosen(target: &Path, more: &[&str]) -> Result<String, Failure> {
 /// The cluster whose keys come back into the one that is `running`.
 fn put_back(target: &Path, running: &str, more: &[&str]) -> Result<String, Failure> {
     let mut args: source::SourceArgs = parsed(&[&["--from", text(target)], more].concat());
-    assert!(args.may_have_several_clusters());
     args.running = Some(running.to_owned());
     let past = past::Opened::of(&args)?;
     Ok(past.origin().rsplit(' ').next().unwrap().to_owned())
