@@ -338,8 +338,7 @@ fn fail(code: u8, error: &dyn std::error::Error) -> ExitCode {
 }
 
 fn tell(code: u8, text: &str) -> ExitCode {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stderr(), "{text}");
+    kvorum_cli::tell(text);
     ExitCode::from(code)
 }
 

@@ -72,10 +72,12 @@ pub(crate) async fn alarm(action: AlarmAction, io: &mut Io<'_>) -> Result<(), Fa
     match action {
         AlarmAction::List { client } => {
             let raised = client.client()?.alarms().await?;
+            io.note_if_empty(raised.alarms.is_empty(), "no alarm is raised");
             print("", &raised.alarms, &raised, io)
         }
         AlarmAction::Disarm { alarm, member, client } => {
             let done = client.client()?.disarm(alarm.map(AlarmKind::name), member).await?;
+            io.note_if_empty(done.disarmed.is_empty(), "no such alarm was raised");
             print("disarmed ", &done.disarmed, &done, io)
         }
     }
@@ -92,6 +94,20 @@ mod tests {
 
     use crate::failure::Exit;
     use crate::testing::Captured;
+
+    #[tokio::test]
+    async fn an_empty_list_has_words_on_a_terminal_alone() {
+        let empty = r#"{"revision":5,"alarms":[],"quotas":[],"leases":[],"items":[],"more":false}"#;
+        let node = Scripted::start(move |_| Step::reply(200, empty)).await;
+        for line in ["alarm list", "quota list", "lease list", "user list", "role list", "role get r", "scan"]
+        {
+            for out_is_terminal in [true, false] {
+                let mut captured = Captured { out_is_terminal, ..Captured::default() };
+                assert_eq!(captured.run(&node, &line.split(' ').collect::<Vec<_>>()).await, Exit::Done);
+                assert_eq!((captured.out(), captured.err().contains("no ")), ("", out_is_terminal), "{line}");
+            }
+        }
+    }
 
     #[tokio::test]
     async fn alarms_are_listed_and_disarmed_one_a_line() {

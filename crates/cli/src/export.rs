@@ -78,7 +78,8 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         Some(path) => to_file(scan, path, io).await?,
     };
     let Exported { keys, leased, revision, gaps, .. } = exported;
-    let summary = format!("exported {keys} keys at revision {}", revision.unwrap_or_default());
+    let summary =
+        format!("exported {} at revision {}", crate::counted(keys, "key"), revision.unwrap_or_default());
     if args.out.is_some() {
         io.done(&summary, &json!({ "exported": keys, "leased": leased, "revision": revision }))?;
     } else if !io.is_json() {
@@ -149,7 +150,7 @@ async fn to_file(mut scan: Scan, path: &Path, io: &mut Io<'_>) -> Result<Exporte
     io.stage_on_terminal("exporting");
     while let Some(page) = next_page(&mut scan, &mut exported).await? {
         write_lines(&mut out, &page).map_err(cannot)?;
-        io.detail(&format!("{} keys", exported.keys));
+        io.detail(&crate::counted(exported.keys, "key"));
     }
     io.clear_progress();
     exported.revision = scan.revision();

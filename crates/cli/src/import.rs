@@ -10,6 +10,7 @@ mod snapshot;
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
@@ -18,7 +19,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
-use crate::output::Io;
+use crate::output::{Io, counted};
 use lines::LineSource;
 
 pub(crate) const HELP: &str = help!(
@@ -80,6 +81,9 @@ trait Source {
     const UNIT: &'static str;
 
     fn next(&mut self, io: &mut Io<'_>) -> Result<Option<Record>, Failure>;
+
+    /// The part of it that has been read, from 0 to 1; `None` if its size is unknown.
+    fn share(&self) -> Option<f64>;
 }
 
 /// How far an import has come.
@@ -107,7 +111,7 @@ pub(crate) async fn import(args: ImportArgs, io: &mut Io<'_>) -> Result<(), Fail
 fn summary(imported: &Imported) -> String {
     match imported.revision {
         None => "imported 0 keys".to_owned(),
-        Some(revision) => format!("imported {} keys (revision {revision})", imported.keys),
+        Some(revision) => format!("imported {} (revision {revision})", counted(imported.keys, "key")),
     }
 }
 
@@ -121,14 +125,17 @@ async fn run<S: Source>(
     let mut imported = Imported { line: passed, ..Imported::default() };
     io.stage_on_terminal("importing");
     let mut batch = Batch::default();
+    // Lines that are passed over say nothing about the pace.
+    let mut first = None;
     let outcome = loop {
         match source.next(io) {
             Ok(Some(record)) => {
+                let (began, from) = *first.get_or_insert_with(|| (Instant::now(), source.share()));
                 if !batch.takes(&record) {
                     if let Err(failure) = batch.send(client, S::UNIT, &mut imported).await {
                         break Err(failure);
                     }
-                    io.detail(&format!("{} keys", imported.keys));
+                    io.detail(&progress(imported.keys, from.zip(source.share()), began.elapsed()));
                 }
                 batch.push(record);
             }
@@ -142,11 +149,20 @@ async fn run<S: Source>(
     Ok(imported)
 }
 
+/// Tells how far an import is that has gone from one share of its source to another in the time `taken`.
+fn progress(keys: u64, shares: Option<(f64, f64)>, taken: Duration) -> String {
+    let keys = counted(keys, "key");
+    let Some((from, now)) = shares.filter(|(from, now)| from < now && *now <= 1.0) else { return keys };
+    let seconds = taken.as_secs_f64() * (1.0 - now) / (now - from);
+    let left = if seconds < 90.0 { format!("{seconds:.0} s") } else { format!("{:.0} min", seconds / 60.0) };
+    format!("{keys}, {:.0} %, about {left} left", (100.0 * now).floor())
+}
+
 fn stopped(failure: Failure, imported: &Imported, unit: &str) -> Failure {
     let next = imported.line + 1;
     let rest = if failure.is_outcome_unknown() { ", and some of what follows may be too" } else { "" };
-    let told =
-        format!("the import stopped at {unit} {next}: {} keys before it are imported{rest}", imported.keys);
+    let (keys, are) = (counted(imported.keys, "key"), if imported.keys == 1 { "is" } else { "are" });
+    let told = format!("the import stopped at {unit} {next}: {keys} before it {are} imported{rest}");
     let hint = if unit == "line" {
         format!("go on with --from-line {next}, or import everything again: keys are only set once more")
     } else {

@@ -112,6 +112,7 @@ pub(crate) async fn lease(action: LeaseAction, io: &mut Io<'_>) -> Result<(), Fa
         LeaseAction::List { client } => {
             let leases = client.client()?.leases().await?;
             let row = |id: &i64| vec![id.to_string(), hexadecimal(*id)];
+            io.note_if_empty(leases.leases.is_empty(), "there are no leases");
             io.list(&leases.leases, &leases, i64::to_string, &["LEASE", "HEXADECIMAL"], row)
         }
         LeaseAction::Show { id, keys, client } => show(id, keys, &client, io).await,

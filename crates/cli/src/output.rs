@@ -4,8 +4,10 @@
 //! that tests see what a user would see.
 
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Write};
+use std::path::PathBuf;
 
 use bytes::Bytes;
+use clap::builder::styling::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
 use kvorum_client::{Item, insert_bytes};
 use serde::Serialize;
@@ -28,6 +30,54 @@ pub(crate) struct Io<'a> {
     /// The form in which results and errors are printed.
     pub(crate) format: Format,
     pub(crate) progress: Progress,
+    pub(crate) environment: Environment,
+}
+
+/// The settings that come from the variables of the process. Tests have their own.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Environment {
+    /// Whether terminals get colours.
+    pub(crate) has_colours: bool,
+    /// The folder of the user's settings, if there is one.
+    pub(crate) config_home: Option<PathBuf>,
+}
+
+impl Environment {
+    fn of_process() -> Self {
+        Self::of(|name| std::env::var_os(name))
+    }
+
+    fn of(variable: impl Fn(&str) -> Option<std::ffi::OsString>) -> Self {
+        let set = |name| variable(name).filter(|value| !value.is_empty());
+        let folder = |name| set(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
+        Self {
+            has_colours: set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb"),
+            config_home: folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config"))),
+        }
+    }
+}
+
+/// All is well, or something was added.
+pub(crate) const GOOD: Style = AnsiColor::Green.on_default();
+/// Something needs a look.
+pub(crate) const WARNING: Style = AnsiColor::Yellow.on_default();
+/// Something has failed, or was removed.
+pub(crate) const BAD: Style = AnsiColor::Red.on_default();
+
+/// Colours the labels that lines of `text` begin with.
+fn labelled(text: &str) -> String {
+    let labels = [("error:", BAD), ("warning:", WARNING), ("hint:", AnsiColor::Cyan.on_default())];
+    let coloured = |line: &str| {
+        let found =
+            labels.iter().find_map(|(label, style)| Some((label, style.bold(), line.strip_prefix(label)?)));
+        found.map_or_else(|| line.to_owned(), |(label, style, rest)| format!("{style}{label}{style:#}{rest}"))
+    };
+    text.split_inclusive('\n').map(coloured).collect()
+}
+
+/// Writes a message on the standard error of the process, with `error:` and `hint:` in colour on a terminal.
+pub fn tell(text: &str) {
+    Streams::of_process().io().note(text);
 }
 
 /// The streams of the process.
@@ -54,6 +104,7 @@ impl Streams {
             terminal: Terminal::OfProcess,
             format: Format::default(),
             progress: Progress::default(),
+            environment: Environment::of_process(),
         }
     }
 }
@@ -62,6 +113,27 @@ impl Io<'_> {
     /// Prints one line of output.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
         Ok(writeln!(self.out, "{text}")?)
+    }
+
+    /// `text` in a colour if the output goes to a terminal that gets colours.
+    pub(crate) fn paint(&self, style: Style, text: &str) -> String {
+        if self.out_is_terminal && self.environment.has_colours {
+            format!("{style}{text}{style:#}")
+        } else {
+            text.to_owned()
+        }
+    }
+
+    /// Prints one line of output in a colour.
+    pub(crate) fn line_in(&mut self, style: Style, text: &str) -> Result<(), Failure> {
+        self.line(&self.paint(style, text))
+    }
+
+    /// Tells a person that a list is empty. Pipes get nothing, so that they can count lines.
+    pub(crate) fn note_if_empty(&mut self, is_empty: bool, words: &str) {
+        if is_empty && self.out_is_terminal && self.format == Format::Text {
+            self.note(words);
+        }
     }
 
     /// Whether the output is for programs.
@@ -125,6 +197,15 @@ impl Io<'_> {
         header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Result<(), Failure> {
+        self.laid_out(header, rows).iter().try_for_each(|line| self.line(line))
+    }
+
+    /// The lines that [`Self::rows`] prints.
+    pub(crate) fn laid_out(
+        &self,
+        header: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> Vec<String> {
         let mut table = Table::new();
         table.set_content_arrangement(ContentArrangement::Disabled);
         let has_borders = self.format == Format::Table;
@@ -135,7 +216,7 @@ impl Io<'_> {
                 column.set_padding((0, 2));
             }
         }
-        table.lines().try_for_each(|line| self.line(line.trim_end()))
+        table.lines().map(|line| line.trim_end().to_owned()).collect()
     }
 }
 
@@ -152,12 +233,17 @@ pub(crate) struct Progress {
 impl Io<'_> {
     /// Writes a line on standard error. It is a courtesy: if nobody can read it, the work goes on.
     pub(crate) fn note(&mut self, text: &str) {
-        let _ = writeln!(self.err, "{text}");
+        let is_coloured = self.err_is_terminal && self.environment.has_colours;
+        let _ = writeln!(self.err, "{}", if is_coloured { labelled(text) } else { text.to_owned() });
     }
 
     /// Says what went wrong. There is nowhere left to say that standard error is gone.
     pub(crate) fn report(&mut self, failure: &Failure) {
-        let _ = failure.print(self.err, self.format);
+        let mut text = Vec::new();
+        let _ = failure.print(&mut text, self.format);
+        if let Some(text) = String::from_utf8_lossy(&text).strip_suffix('\n') {
+            self.note(text);
+        }
     }
 
     /// A new stage has begun.
@@ -368,6 +454,28 @@ mod tests {
         let mut captured = Captured::default();
         Io { format: Format::Table, ..captured.io() }.rows(&["ID", "NAME"], rows).unwrap();
         assert!(captured.out().starts_with('┌'), "{}", captured.out());
+    }
+
+    #[test]
+    fn only_terminals_get_colours_and_only_unless_they_are_declined() {
+        let shown = |is_terminal, variables: &[(&str, &str)]| {
+            let find =
+                |name: &str| variables.iter().find(|(it, _)| *it == name).map(|(_, value)| value.into());
+            let mut captured = Captured {
+                out_is_terminal: is_terminal,
+                environment: Environment::of(find),
+                ..Captured::default()
+            };
+            let mut io = Io { err_is_terminal: is_terminal, ..captured.io() };
+            io.line_in(GOOD, "well").unwrap();
+            io.report(&Failure::usage("m"));
+            format!("{}{}", captured.out(), captured.err())
+        };
+        assert_eq!(shown(true, &[("NO_COLOR", "")]), "\x1b[32mwell\x1b[0m\n\x1b[1m\x1b[31merror:\x1b[0m m\n");
+        for plain in [shown(false, &[]), shown(true, &[("NO_COLOR", "1")]), shown(true, &[("TERM", "dumb")])]
+        {
+            assert_eq!(plain, "well\nerror: m\n");
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Fa
         QuotaAction::List { client } => {
             let quotas = client.client()?.quotas().await?;
             let json = json!({ "quotas": quotas.iter().map(quota_json).collect::<Vec<_>>() });
+            io.note_if_empty(quotas.is_empty(), "no quota is set");
             io.list(&quotas, &json, described, &["PREFIX", "USED", "LIMIT", "USED %", "COUNTED"], row)
         }
         QuotaAction::Delete { prefix, client } => {

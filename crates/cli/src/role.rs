@@ -199,11 +199,13 @@ async fn get(role: &str, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failu
     let rights = args.client()?.role_rights(role).await?;
     let json = json!({ "role": role, "rights": rights.iter().map(grant_json).collect::<Vec<_>>() });
     let row = |grant: &Grant| vec![grant.right.name().to_owned(), keys_described(&grant.keys)];
+    io.note_if_empty(rights.is_empty(), "the role has no rights");
     io.list(&rights, &json, described, &["RIGHT", "KEYS"], row)
 }
 
 /// Prints the names of users or roles, one a line.
 pub(crate) fn print_names(what: &str, names: &[String], io: &mut Io<'_>) -> Result<(), Failure> {
+    io.note_if_empty(names.is_empty(), &format!("no {what}"));
     io.list(names, &json!({ what: names }), String::clone, &[&what.to_uppercase()], |name| vec![name.clone()])
 }
 

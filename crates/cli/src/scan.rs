@@ -89,12 +89,15 @@ async fn count(client: &Client, options: &ListOptions, io: &mut Io<'_>) -> Resul
 
 async fn text(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut scan = client.scan(options);
+    let mut is_empty = true;
     while let Some(page) = scan.next_page().await? {
+        is_empty &= page.is_empty();
         page.iter().try_for_each(|item| io.item(item))?;
         // A reader of the pipe sees each page as it arrives, and its end is
         // noticed before the next page is asked for.
         io.out.flush()?;
     }
+    io.note_if_empty(is_empty, "no keys found");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use kvorum_scripted::Scripted;
 use crate::Command;
 use crate::args::Format;
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, Progress};
+use crate::output::{Environment, Io, Progress};
 use crate::terminal::Terminal;
 
 /// A command line of the client commands alone.
@@ -35,6 +35,7 @@ pub(crate) struct Captured {
     pub(crate) out_is_terminal: bool,
     /// The lines that a user types when asked; there is no terminal if there are none.
     pub(crate) typed: Vec<&'static str>,
+    pub(crate) environment: Environment,
 }
 
 impl Captured {
@@ -49,6 +50,7 @@ impl Captured {
             terminal: Terminal::scripted(&self.typed),
             format: Format::default(),
             progress: Progress::default(),
+            environment: self.environment.clone(),
         }
     }
 

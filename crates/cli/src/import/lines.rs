@@ -24,12 +24,17 @@ pub(super) struct LineSource {
     has_ended: bool,
     /// The number of the last line that was given out.
     line: u64,
+    /// Bytes that were read.
+    read: u64,
+    /// Bytes of the file; 0 for a pipe.
+    size: u64,
 }
 
 impl LineSource {
     /// Passes over the lines before `from_line`.
     pub(super) fn new(file: Option<File>, from_line: u64) -> Self {
-        Self { file: file.map(BufReader::new), from_line, has_ended: false, line: 0 }
+        let size = file.as_ref().and_then(|file| file.metadata().ok()).map_or(0, |about| about.len());
+        Self { file: file.map(BufReader::new), from_line, has_ended: false, line: 0, read: 0, size }
     }
 
     /// The next line, without its end.
@@ -39,6 +44,7 @@ impl LineSource {
         let read = input.take(LONGEST_LINE as u64 + 1).read_until(b'\n', &mut line);
         let read =
             read.map_err(|error| Failure::failed("input", format!("cannot read the input: {error}")))?;
+        self.read += read as u64;
         self.has_ended = line.pop_if(|last| *last == b'\n').is_none();
         if line.len() > LONGEST_LINE {
             return Err(self.refuse(&format!("is longer than {LONGEST_LINE} bytes")));
@@ -81,6 +87,10 @@ fn without_line(reason: &str) -> String {
 
 impl Source for LineSource {
     const UNIT: &'static str = "line";
+
+    fn share(&self) -> Option<f64> {
+        (self.size > 0).then(|| self.read as f64 / self.size as f64)
+    }
 
     fn next(&mut self, io: &mut Io<'_>) -> Result<Option<Record>, Failure> {
         while !self.has_ended {

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{Record, Source, access, run, summary};
 use crate::failure::Failure;
-use crate::output::{Io, Object};
+use crate::output::{Io, Object, counted};
 
 /// How far revisions go on beyond the snapshot's unless told otherwise: more than were written
 /// after it.
@@ -63,8 +63,9 @@ pub(super) async fn import(
     }
     if leases > 0 {
         io.note(&format!(
-            "warning: {leases} leases are not carried over; {detached} keys that had one stay \
-             until they are deleted"
+            "warning: leases are not imported: the snapshot has {}, with {} that will stay until deleted",
+            counted(leases, "lease"),
+            counted(detached, "key")
         ));
     }
     Ok(())
@@ -117,6 +118,10 @@ struct SnapshotSource<'a, K> {
 
 impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for SnapshotSource<'_, K> {
     const UNIT: &'static str = "key";
+
+    fn share(&self) -> Option<f64> {
+        Some(self.number as f64 / self.live.len().max(1) as f64)
+    }
 
     fn next(&mut self, _: &mut Io<'_>) -> Result<Option<Record>, Failure> {
         for event in self.keys.by_ref() {

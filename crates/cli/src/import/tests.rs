@@ -284,7 +284,8 @@ async fn of_a_snapshot_of_etcd_the_last_state_is_imported_without_leases() {
     let said = "imported 2 keys (revision 101) of etcd's revision 8\n\
                 revisions went on to 1000000008: programs that knew this etcd read their keys anew\n";
     assert_eq!((exit, captured.out()), (Exit::Done, said));
-    let warning = "warning: 2 leases are not carried over; 1 keys that had one stay until they are deleted\n";
+    let warning = "warning: leases are not imported: the snapshot has 2 leases, \
+                   with 1 key that will stay until deleted\n";
     assert_eq!(captured.err(), warning);
     assert_eq!(batches.lock().unwrap()[0], [put("a", "new"), put("b", "again")]);
     let shown: Value = serde_json::from_str(json.out()).unwrap();
@@ -413,5 +414,18 @@ async fn a_snapshot_whose_import_fails_counts_its_keys() {
     std::fs::remove_file(&path).unwrap();
     assert_eq!(exit, Exit::Failed);
     let said = captured.err();
-    assert!(said.contains("stopped at key 2: 1 keys before it") && !said.contains("--from-line"), "{said}");
+    assert!(said.contains("stopped at key 2: 1 key before it is") && !said.contains("--from-line"), "{said}");
+}
+
+#[test]
+fn progress_tells_the_share_of_a_file_and_the_time_left() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "{\"key\":\"k\",\"value\":\"v\"}\n".repeat(4)).unwrap();
+    let mut source = super::LineSource::new(Some(file.reopen().unwrap()), 1);
+    super::Source::next(&mut source, &mut Captured::default().io()).unwrap();
+    assert_eq!(super::Source::share(&source), Some(0.25));
+    let told = |shares, seconds| super::progress(1_000, shares, std::time::Duration::from_secs(seconds));
+    assert_eq!(told(Some((0.0, 0.25)), 10), "1000 keys, 25 %, about 30 s left");
+    assert_eq!(told(Some((0.5, 0.75)), 120), "1000 keys, 75 %, about 2 min left");
+    assert_eq!(told(None, 10), "1000 keys");
 }

@@ -8,7 +8,7 @@ use super::compare::Difference;
 use super::state::State;
 use crate::args::Format;
 use crate::failure::Failure;
-use crate::output::{Io, Object, escape, human_size, item_json, key_json};
+use crate::output::{BAD, GOOD, Io, Object, WARNING, escape, human_size, item_json, key_json};
 
 /// The most characters of a text that a line shows.
 const WIDEST: usize = 160;
@@ -72,19 +72,19 @@ impl Printer {
     fn text(&self, io: &mut Io<'_>, Difference { key, from, to }: &Difference) -> Result<(), Failure> {
         let key = escape(key);
         if self.keys_only {
-            let sign = match (from, to) {
-                (None, _) => '+',
-                (_, None) => '-',
-                (Some(_), Some(_)) => '~',
+            let (sign, style) = match (from, to) {
+                (None, _) => ('+', GOOD),
+                (_, None) => ('-', BAD),
+                (Some(_), Some(_)) => ('~', WARNING),
             };
-            return io.line(&format!("{sign} {key}"));
+            return io.line_in(style, &format!("{sign} {key}"));
         }
         let (before, after) = (value(from.as_ref()), value(to.as_ref()));
         if from.is_some() {
-            io.line(&format!("- {key}\t{}", shown_value(before, after)))?;
+            io.line_in(BAD, &format!("- {key}\t{}", shown_value(before, after)))?;
         }
         if to.is_some() {
-            io.line(&format!("+ {key}\t{}", shown_value(after, before)))?;
+            io.line_in(GOOD, &format!("+ {key}\t{}", shown_value(after, before)))?;
         }
         Ok(())
     }
