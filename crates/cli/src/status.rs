@@ -4,28 +4,36 @@
 //! formed, or no endpoint that answers with members), the endpoints are asked one by one, so that
 //! something useful is shown in any case.
 
+mod advice;
+
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use kvorum_client::{Alarm, Client, Error, Member, Members, NodeRole, NodeStatus, Opening};
+use kvorum_client::{Alarm, Client, Error, Member, MemberRole, Members, NodeRole, NodeStatus, Opening};
 use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, human_size, or_dash};
+use crate::output::{BAD, GOOD, Io, WARNING, human_size, or_dash};
 
 pub(crate) const HELP: &str = help!(
     "  kvorum status
   kvorum status --endpoints 10.0.0.1:21001,10.0.0.2:21001
   kvorum status -o json | jq -r '.nodes[] | select(.leader).addr'
 
-The leader is marked with *. LAG is how many log entries a node is behind the
+Below the table it says how many more nodes can fail, and what to do about each
+problem. The leader is marked with *. LAG is how many log entries a node is behind the
 leader. Nodes at the same revision must show the same HASH, which is told to users
 who may read all keys. CERTIFICATE is how long a node's certificate is still valid,
 if it has one. The exit code is 5 if no leader is confirmed, and 1 if an alarm is
 raised, data is damaged or another cluster was made of a member."
 );
+
+/// Nodes hear of a new leader one after the other. They get this many pauses to agree.
+const SETTLING_PAUSES: usize = 6;
+const SETTLING_PAUSE: Duration = Duration::from_millis(250);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
@@ -62,6 +70,14 @@ struct Node {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     open: Vec<Opening>,
     error: Option<String>,
+    #[serde(skip)]
+    membership: Option<MemberRole>,
+    /// The leader that it knows of.
+    #[serde(skip)]
+    follows: Option<u64>,
+    /// Bytes that are free on its disk, and bytes that must stay so.
+    #[serde(skip)]
+    disk: Option<(u64, u64)>,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,24 +89,45 @@ struct Overview {
     nodes: Vec<Node>,
 }
 
+impl Overview {
+    /// Whether a node that answers has not heard of the leader.
+    fn is_behind(&self, node: &Node) -> bool {
+        let differs = self.leader_id.is_some() && node.follows != self.leader_id;
+        differs && node.reachable && !node.ready && node.damage.is_none()
+    }
+}
+
+async fn look(client: &Client) -> Result<Overview, Error> {
+    match members(client).await {
+        Ok(members) if !members.members.is_empty() => Ok(from_members(members)),
+        Ok(_) => Ok(from_endpoints(client).await),
+        Err(error @ Error::Transport { .. }) => Err(error),
+        Err(error) => {
+            let overview = from_endpoints(client).await;
+            if overview.nodes.iter().any(|node| node.reachable) { Ok(overview) } else { Err(error) }
+        }
+    }
+}
+
 pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let overview = match members(&client).await {
-        Ok(members) if !members.members.is_empty() => from_members(members),
-        Ok(_) => from_endpoints(&client).await,
-        Err(error @ Error::Transport { .. }) => return Err(error.into()),
-        Err(error) => {
-            let overview = from_endpoints(&client).await;
-            if !overview.nodes.iter().any(|node| node.reachable) {
-                return Err(error.into());
+    let mut overview = look(&client).await?;
+    // Nodes that do not answer may make each look slow.
+    let settling = async {
+        for _ in 0..SETTLING_PAUSES {
+            if !overview.nodes.iter().any(|node| overview.is_behind(node)) {
+                break;
             }
-            overview
+            tokio::time::sleep(SETTLING_PAUSE).await;
+            let Ok(later) = look(&client).await else { break };
+            overview = later;
         }
     };
+    let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
     if io.is_json() {
         io.json(&overview)?;
     } else {
-        print(&overview, io)?;
+        print(&overview, client.preferred_endpoint(), io)?;
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
         let hint = "clients may write to both; see \"Losing a majority\" in docs/emergency.md";
@@ -98,11 +135,11 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     }
     if overview.leader_id.is_some() {
         if !overview.alarms.is_empty() {
-            let hint = "mend what it is for: NOSPACE then ends by itself, others by `kvorum alarm disarm`";
+            let hint = "fix its cause: NOSPACE then ends by itself, others end with `kvorum alarm disarm`";
             return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.damage.is_some()) {
-            let hint = "nodes mend that themselves if they can; see \"Damaged data\" in docs/emergency.md";
+            let hint = "nodes repair that themselves if they can; see \"Damaged data\" in docs/emergency.md";
             return Err(Failure::failed("damage", "the data of a node is damaged").hint(hint));
         }
         return Ok(());
@@ -117,8 +154,8 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     })
 }
 
-/// Prints the table, and below it all that is wrong.
-fn print(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
+/// Prints the table, and below it all that is wrong. `endpoint` is one that answers.
+fn print(overview: &Overview, endpoint: &str, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
@@ -128,24 +165,22 @@ fn print(overview: &Overview, io: &mut Io<'_>) -> Result<(), Failure> {
             row.push(or_dash(node.certificate_days.map(days)));
         }
     }
-    io.rows(&header, rows)?;
-    for node in &overview.nodes {
-        let who = node.id.map_or_else(String::new, |id| format!("node {id} at "));
-        if let Some(error) = &node.error {
-            io.line(&format!("{who}{} is unreachable: {error}", node.addr))?;
-        } else if let Some(reason) = &node.not_ready_reason {
-            io.line(&format!("{who}{} is not ready: {reason}", node.addr))?;
-        }
-        // A node that serves nobody for it has said so above.
-        if let Some(damage) = node.damage.as_ref().filter(|_| node.not_ready_reason != node.damage) {
-            io.line(&format!("{who}{} has compared its data: {damage}", node.addr))?;
+    // Colours come last, for they take no room in a column.
+    let mut nodes = overview.nodes.iter().peekable();
+    for line in io.laid_out(&header, rows) {
+        match nodes.next_if(|node| line.contains(&node.addr)) {
+            Some(node) if !node.reachable => io.line_in(BAD, &line)?,
+            Some(node) if !node.ready => io.line_in(WARNING, &line)?,
+            Some(node) if node.leader => io.line_in(GOOD, &line)?,
+            _ => io.line(&line)?,
         }
     }
-    for Alarm { member_id, alarm } in &overview.alarms {
-        io.line(&format!("the alarm {alarm} of member {member_id} is raised"))?;
+    for advice in advice::of(overview, endpoint) {
+        io.line_in(advice.style, &advice.words)?;
+        advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
     }
     let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.open[..])));
-    warnings(open).iter().try_for_each(|warning| io.line(warning))
+    warnings(open).iter().try_for_each(|warning| io.line_in(WARNING, warning))
 }
 
 /// Tells each way in which these nodes are open once, with its command on a line of its own.
@@ -199,6 +234,7 @@ fn from_member(member: Member) -> Node {
         role: if seen.role.is_empty() { member.role.name().to_owned() } else { seen.role },
         addr: member.addr,
         leader: member.leader,
+        membership: Some(member.role),
         reachable: member.reachable,
         // What is not there is not up to date.
         lag: member.lag.filter(|_| member.reachable),
@@ -216,7 +252,6 @@ async fn from_endpoints(client: &Client) -> Overview {
         let node = match answer {
             Ok(status) => {
                 overview.cluster_id = overview.cluster_id.or_else(|| status.cluster_id.clone());
-                overview.leader_id = overview.leader_id.or(status.leader_id);
                 overview.alarms.extend(status.alarms.iter().cloned());
                 from_status(status)
             }
@@ -226,6 +261,12 @@ async fn from_endpoints(client: &Client) -> Overview {
             }
         };
         overview.nodes.push(node);
+    }
+    // A leader that was cut off may not know yet that it has a successor.
+    let latest = overview.nodes.iter().filter(|node| node.follows.is_some()).max_by_key(|node| node.term);
+    overview.leader_id = latest.and_then(|node| node.follows);
+    for node in &mut overview.nodes {
+        node.leader = node.id.is_some() && node.id == overview.leader_id;
     }
     overview
 }
@@ -243,7 +284,7 @@ fn from_status(status: NodeStatus) -> Node {
         id: Some(status.node_id),
         addr: status.addr,
         role: role.to_owned(),
-        leader: status.role == NodeRole::Leader,
+        leader: false,
         reachable: true,
         term: Some(status.term),
         applied_index: status.applied_index,
@@ -260,6 +301,9 @@ fn from_status(status: NodeStatus) -> Node {
         superseded: status.superseded,
         open: status.open,
         error: None,
+        membership: None,
+        follows: status.leader_id,
+        disk: status.disk_free_bytes.zip(status.disk_reserve_bytes),
     }
 }
 
@@ -269,11 +313,16 @@ fn days(left: i64) -> String {
 }
 
 fn row(node: &Node) -> Vec<String> {
-    let mark = if node.leader { " *" } else { "" };
+    // A node believes that it leads until it hears otherwise, also without a majority.
+    let role = match node.role.as_str() {
+        _ if node.leader => "leader *",
+        "leader" => "voter",
+        role => role,
+    };
     vec![
         or_dash(node.id),
         node.addr.clone(),
-        format!("{}{mark}", node.role),
+        role.to_owned(),
         or_dash(node.term),
         or_dash(node.applied_index),
         or_dash(node.lag),

@@ -100,6 +100,10 @@ pub struct NodeStatus {
     /// Bytes of its data on disk.
     #[serde(default)]
     pub data_bytes: u64,
+    /// Bytes that are free on its disk.
+    pub disk_free_bytes: Option<u64>,
+    /// Bytes that must stay free there; below that no data can be added.
+    pub disk_reserve_bytes: Option<u64>,
     /// Bytes of its memory.
     #[serde(default)]
     pub resident_bytes: u64,

@@ -93,7 +93,11 @@ async fn a_raised_alarm_is_told_and_fails() {
     told["members"][0]["status"]["alarms"] = json!([{ "member_id": 1, "alarm": "NOSPACE" }]);
     let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
-    assert!(captured.out().ends_with("the alarm NOSPACE of member 1 is raised\n"), "{}", captured.out());
+    assert!(
+        captured.out().contains("NOSPACE of member 1 is raised\n  kvorum del --prefix"),
+        "{}",
+        captured.out()
+    );
     assert!(captured.err().contains("kvorum alarm disarm"), "{}", captured.err());
     let (exit, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();
@@ -168,4 +172,99 @@ async fn a_cluster_that_another_one_was_made_of_says_so_and_fails() {
     let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
     assert!(captured.err().starts_with("error: cluster 5 was given up\n"), "{}", captured.err());
+}
+
+/// Three voters, of which node 1 leads and the first `running` answer.
+fn three(running: u64) -> Value {
+    let member = |id: u64| {
+        let mut status = status(id, if id == 1 { "leader" } else { "follower" });
+        status["leader_id"] = json!(1);
+        json!({ "id": id, "addr": format!("n{id}:7"), "role": "voter", "leader": id == 1 && running > 1,
+                "reachable": id <= running, "lag": 0, "status": (id <= running).then_some(status) })
+    };
+    json!({ "leader_id": (running > 1).then_some(1), "members": [member(1), member(2), member(3)] })
+}
+
+async fn shown(members: &Value) -> String {
+    run(reply(members), Step::Close, &["status"]).await.1.out().to_owned()
+}
+
+#[tokio::test]
+async fn it_says_how_many_more_can_fail_and_what_to_do_about_those_that_have() {
+    let whole = shown(&three(3)).await;
+    assert!(whole.ends_with("0.1.0\n3 of 3 voters ready: 1 can fail without an outage\n"), "{whole}");
+    let one_down = shown(&three(2)).await;
+    for part in
+        ["\n  systemctl start", "--id 4", "replace 3 NEW-HOST:7\n", "the next failure stops the cluster"]
+    {
+        assert!(one_down.contains(part), "{one_down}");
+    }
+    let two_down = shown(&three(1)).await;
+    for part in ["1 of 3 voters running, 2 needed", "--consistency local --endpoints 127.", "kvorum recover"]
+    {
+        assert!(two_down.contains(part), "{two_down}");
+    }
+    assert!(!two_down.contains("leader") && !two_down.contains("replace"), "{two_down}");
+}
+
+#[tokio::test]
+async fn trouble_that_is_coming_is_named_with_its_command() {
+    let mut told = three(3);
+    told["members"][1]["lag"] = json!(200_000);
+    told["members"][1]["status"]["certificate_days"] = json!(1);
+    told["members"][2]["status"]["disk_free_bytes"] = json!(300);
+    told["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
+    let out = shown(&told).await;
+    for part in
+        ["behind\n  kvorum member list", "in 1 day\n  kvorum cert --node NAME=n2", "added\n  kvorum del"]
+    {
+        assert!(out.contains(part), "{out}");
+    }
+}
+
+#[tokio::test]
+async fn of_two_nodes_that_believe_they_lead_only_the_later_is_the_leader() {
+    let mut told = three(3);
+    told["members"][2]["status"]["role"] = json!("leader");
+    assert_eq!(shown(&told).await.matches("leader").count(), 1);
+
+    let mut nodes = Vec::new();
+    for id in [1, 2] {
+        let mut own = status(id, "leader");
+        (own["leader_id"], own["term"]) = (json!(id), json!(id));
+        let answer = move |request: &kvorum_scripted::Request| match request.target.as_str() {
+            "/v1/members" => Step::error(409, "not_initialized"),
+            _ => reply(&own),
+        };
+        nodes.push(Scripted::start(answer).await);
+    }
+    let mut captured = Captured::default();
+    captured.run(&nodes[1], &["status", "--endpoints", nodes[0].addr()]).await;
+    let leaders: Vec<_> = captured.out().lines().filter(|line| line.contains("leader")).collect();
+    assert!(matches!(leaders[..], [line] if line.starts_with('2')), "{}", captured.out());
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_heard_of_the_new_leader_yet_is_asked_again() {
+    let mut early = three(3);
+    let late = &mut early["members"][2]["status"];
+    (late["ready"], late["leader_id"]) = (json!(false), Value::Null);
+    late["not_ready_reason"] = json!("no majority follows node 1");
+    let node = Scripted::steps([reply(&early), reply(&three(3))]).await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["status", "--timeout", "10m"]).await, Exit::Done);
+    assert!(!captured.out().contains("no majority"), "{}", captured.out());
+    assert!(shown(&early).await.contains("out of touch with the leader, and believes: no majority"));
+}
+
+#[tokio::test]
+async fn on_a_terminal_the_leader_is_green_and_a_dead_node_red() {
+    let node = Scripted::steps([reply(&three(2))]).await;
+    let mut captured = Captured { out_is_terminal: true, ..Captured::default() };
+    captured.environment.has_colours = true;
+    captured.run(&node, &["status"]).await;
+    let lines: Vec<_> = captured.out().lines().collect();
+    assert!(
+        lines[1].starts_with("\x1b[32m1") && lines[2].starts_with('2') && lines[3].starts_with("\x1b[31m3")
+    );
 }
