@@ -22,6 +22,7 @@ use kvorum::node::StartError;
 use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
 use kvorum::{Node, start_node, telemetry};
+use kvorum_cli::Way;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -62,7 +63,13 @@ enum Command {
     #[command(after_help = offline::RECOVER_HELP)]
     Recover(Box<RecoverArgs>),
     /// Measure a cluster: drive it with closed-loop clients
-    Bench(Box<kvorum_bench::Args>),
+    Bench {
+        #[command(flatten)]
+        args: Box<kvorum_bench::Args>,
+        /// A cluster that `kvorum login` has saved [default: that of the last login]
+        #[arg(long, value_name = "NAME", env = "KVORUM_CONTEXT")]
+        context: Option<String>,
+    },
     #[command(flatten)]
     Client(kvorum_cli::Command),
 }
@@ -81,12 +88,24 @@ fn main() -> ExitCode {
         Command::Etcd { options } => run_as_etcd(options),
         Command::Restore(args) => ExitCode::from(offline::restore(&args)),
         Command::Recover(args) => ExitCode::from(offline::recover(&args)),
-        Command::Bench(args) => ExitCode::from(kvorum_bench::run(*args)),
+        Command::Bench { args, context } => ExitCode::from(bench(*args, context)),
         Command::Client(mut command) => match offline::open_archive(&mut command) {
             Ok(()) => ExitCode::from(kvorum_cli::run(command, Cli::command)),
             Err(code) => ExitCode::from(code),
         },
     }
+}
+
+fn bench(mut args: kvorum_bench::Args, context: Option<String>) -> u8 {
+    // Saved endpoints are those of the HTTP API.
+    if args.scenario.is_none() && args.api == kvorum_bench::Api::Http {
+        let given = Way { endpoints: args.endpoints, tls: args.tls, token: None };
+        match kvorum_cli::find_way(context, given, args.login.has_user()) {
+            Ok(way) => (args.endpoints, args.tls, args.login.token) = (way.endpoints, way.tls, way.token),
+            Err(code) => return code,
+        }
+    }
+    kvorum_bench::run(args)
 }
 
 /// Lets nobody but the owner read what this process makes from now on: the libraries that write databases and

@@ -32,7 +32,8 @@ impl Cli {
                 command.env_remove(name);
             }
         }
-        command.args(words).env("KVORUM_ENDPOINTS", &self.endpoints);
+        // Without the clusters that the developer has logged in to.
+        command.args(words).env("KVORUM_ENDPOINTS", &self.endpoints).env("XDG_CONFIG_HOME", "/nonexistent");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
         command
     }
@@ -406,6 +407,15 @@ async fn users_are_made_and_judged_and_who_has_forgotten_the_password_of_root_ge
     ] {
         let (ended, told) = run(who, words).await;
         assert!(ended == Some(code) && told.contains(shown), "{words:?}: {ended:?}, {told}");
+    }
+
+    let home = tempfile::tempdir().unwrap();
+    let login = ["login", "test", "--user", "root:forgotten", "--endpoints", &cli.endpoints];
+    for words in [&login[..], &["get", "invoices/7"], &["status"], &["bench", "--ops", "5", "--clients", "1"]]
+    {
+        let mut command = cli.command(words);
+        let done = command.env_remove("KVORUM_ENDPOINTS").env("XDG_CONFIG_HOME", home.path()).output().await;
+        assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{words:?}: {done:?}");
     }
 
     let token = cluster.nodes[&1].data_dir().join("operator-token");

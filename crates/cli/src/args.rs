@@ -1,5 +1,7 @@
 //! Options that the commands share, and the forms that their values take.
 
+mod connection;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,16 +10,10 @@ use bytes::Bytes;
 use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
 use kvorum_client::{Client, Consistency};
-use kvorum_client_tls::Options as TlsOptions;
 
 use crate::failure::{Exit, Failure};
-use crate::local::found_secret;
-use crate::login::LoginArgs;
 use crate::output::Io;
-
-/// How long a command goes on when nobody listens at any endpoint: enough for a
-/// node that is being restarted, short enough for a mistyped address.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub use connection::{ConnectionArgs, Way};
 
 /// How long a command that goes on for long tries to be served, again and again.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,7 +102,7 @@ pub(crate) struct SecretArgs {
     cluster_secret: Option<String>,
     /// A file that holds the secret; --cluster-secret wins over it
     #[arg(long, value_name = "FILE", env = "KVORUM_CLUSTER_SECRET_FILE")]
-    cluster_secret_file: Option<PathBuf>,
+    pub(crate) cluster_secret_file: Option<PathBuf>,
 }
 
 impl SecretArgs {
@@ -137,35 +133,7 @@ pub(crate) fn read_secret(path: &Path, what: &str, code: &str, hint: &str) -> Re
     Ok(secret.to_owned())
 }
 
-/// Where the cluster is and how to speak to it.
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Connection and output")]
-pub(crate) struct ConnectionArgs {
-    /// Nodes to speak to; any node takes any call
-    #[arg(
-        long,
-        value_name = "HOST:PORT,…",
-        env = "KVORUM_ENDPOINTS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:21001"
-    )]
-    endpoints: Vec<String>,
-    /// How long the command may take: 500ms, 10s, 2m; of scan, history, diff, undo, export,
-    /// snapshot, watch, lock, elect and import each call, of lease keep-alive the first one, of
-    /// backup create the time until a node begins to send
-    /// [default: 10s; member add, member replace and snapshot: 5m; watch, lock, elect, import
-    /// and backup create: 1m]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    timeout: Option<Duration>,
-    #[command(flatten)]
-    tls: TlsOptions,
-    #[command(flatten)]
-    pub(crate) login: LoginArgs,
-    #[command(flatten)]
-    secret: SecretArgs,
-}
-
-/// The same, and the form of what is printed.
+/// The options for the connection, and the form of what is printed.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output")]
 pub struct ClientArgs {
@@ -193,7 +161,9 @@ impl ClientArgs {
 
     /// A client whose time limit is `default` unless the user set one.
     pub(crate) fn client_within(&self, default: Duration) -> Result<Client, Failure> {
-        Ok(self.connection.login.show(self.builder(default)?)?.build()?)
+        let ConnectionArgs { login, .. } = &self.connection;
+        let credentials = if login.is_given() { login.credentials()? } else { self.connection.settled().1 };
+        Ok(credentials.show(self.builder(default)?).build()?)
     }
 
     /// A client of the user `name`, whichever user or token was given.
@@ -202,18 +172,10 @@ impl ClientArgs {
     }
 
     fn builder(&self, default: Duration) -> Result<kvorum_client::Builder, Failure> {
-        let ConnectionArgs { endpoints, tls, secret, .. } = &self.connection;
-        let mut builder = Client::builder()
-            .endpoints(endpoints)
-            .timeout(self.timeout_or(default))
-            .patience_when_unreachable(PATIENCE);
-        if let Some(secret) = secret.read()?.or_else(|| found_secret(endpoints)) {
-            builder = builder.cluster_secret(secret);
-        }
-        if let Some(tls) = tls.tls().map_err(Failure::usage)? {
-            builder = builder.tls(tls);
-        }
-        Ok(builder)
+        let (context, _) = self.connection.settled();
+        let builder = self.connection.stranger(&context, default)?;
+        let secret = self.connection.secret(&context)?;
+        Ok(if let Some(secret) = secret { builder.cluster_secret(secret) } else { builder })
     }
 }
 
@@ -304,6 +266,19 @@ mod tests {
         for text in ["", "0", "-7", "+7", "0x", "0x-1", "x", "7 ", "99999999999999999999", "ffffffffffffffff"]
         {
             assert!(parse_lease_id(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_without_a_port_has_the_usual_one() {
+        for (text, whole) in [
+            ("kv1", "kv1:21001"),
+            ("https://kv1/", "https://kv1:21001"),
+            ("[::1]", "[::1]:21001"),
+            ("a:7", "a:7"),
+            ("", ""),
+        ] {
+            assert_eq!(connection::with_port(text), whole);
         }
     }
 

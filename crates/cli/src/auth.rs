@@ -190,10 +190,10 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
     look_again(&args.client_of(ROOT, &password)?, &others).await?;
     let administrators: Vec<_> = [ROOT.to_owned()].into_iter().chain(others).collect();
     let text = format!(
-        "authentication is enabled: every caller has to say who it is. Users with the role root: {}.
-Go on as root:
+        "authentication is enabled: everybody has to log in from now on. Users with the role root: {}.
+Continue as root:
 
-  export KVORUM_USER=root
+  kvorum login --user root
   kvorum role add NAME; kvorum role grant NAME readwrite PREFIX --prefix
   kvorum user add NAME; kvorum user grant NAME ROLE",
         listed(&administrators)

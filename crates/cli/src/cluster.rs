@@ -323,7 +323,7 @@ pub(crate) async fn snapshot(args: SnapshotArgs, io: &mut Io<'_>) -> Result<(), 
     io.out.flush()?;
     let mut exit = None;
     for (endpoint, error) in failures {
-        let failure = Failure::from(error).at(endpoint);
+        let failure = args.client.connection.explain(error.into()).at(endpoint);
         io.report(&failure);
         exit = exit.or(Some(failure.exit()));
     }

@@ -116,6 +116,25 @@ impl Failure {
         self
     }
 
+    /// The same failure in other words.
+    #[must_use]
+    pub(crate) fn saying(mut self, message: impl Into<String>) -> Self {
+        if let Self::Report(report) = &mut self {
+            report.message = message.into();
+        }
+        self
+    }
+
+    /// Its stable code; empty if it says nothing.
+    pub(crate) fn code(&self) -> &str {
+        if let Self::Report(report) = self { &report.code } else { "" }
+    }
+
+    /// Whether its hint has these words.
+    pub(crate) fn hint_names(&self, words: &str) -> bool {
+        matches!(self, Self::Report(report) if report.hint.as_ref().is_some_and(|hint| hint.contains(words)))
+    }
+
     /// The same failure, with values that belong to its code.
     #[must_use]
     pub(crate) fn with(mut self, details: Value) -> Self {
@@ -158,7 +177,7 @@ impl Failure {
 
     /// Whether it is that of a write which may have happened.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
-        matches!(self, Self::Report(report) if report.code == "outcome_unknown")
+        self.code() == "outcome_unknown"
     }
 
     /// The process's exit code.
@@ -282,11 +301,11 @@ fn who_calls(code: &str) -> &'static str {
             "check --user and --password; KVORUM_PASSWORD is taken for whichever user is named"
         }
         "invalid_token" => {
-            "check --token-file and the cluster's secret, or name a user with --user; an operator-token is good \
-             at its own node alone, which --endpoints has to name"
+            "check --token-file, or name a user with --user; an operator-token only works at its own node, \
+             which --endpoints has to name"
         }
         "no_password" => "name another user with --user",
-        _ => "say who you are with --user NAME or KVORUM_USER",
+        _ => "log in first with `kvorum login --user NAME`, or pass --user NAME or KVORUM_USER",
     }
 }
 

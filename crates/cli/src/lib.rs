@@ -14,6 +14,7 @@ mod bump;
 mod cert;
 mod cluster;
 mod compact;
+mod contexts;
 mod export;
 mod failure;
 mod files;
@@ -32,6 +33,7 @@ mod quota;
 mod role;
 mod scan;
 mod setup;
+mod session;
 mod signals;
 mod status;
 mod terminal;
@@ -43,6 +45,7 @@ mod watch;
 
 use alarm::AlarmAction;
 use args::{ClientArgs, Format, help};
+pub use args::{ConnectionArgs, Way};
 use auth::AuthAction;
 use backup::BackupAction;
 use bump::BumpArgs;
@@ -65,6 +68,7 @@ use quota::QuotaAction;
 use role::RoleAction;
 use scan::ScanArgs;
 use setup::SetupArgs;
+use session::{LogInArgs, LogOutArgs};
 use status::StatusArgs;
 use txn::TxnArgs;
 use user::UserAction;
@@ -76,6 +80,12 @@ pub enum Command {
     /// Start a local cluster of several nodes and keep it running
     #[command(after_help = local::HELP)]
     Local(Box<LocalArgs>),
+    /// Log in to a cluster and save it, so that commands need no options
+    #[command(after_help = session::LOGIN_HELP)]
+    Login(Box<LogInArgs>),
+    /// Delete the saved login to a cluster
+    #[command(after_help = session::LOGOUT_HELP)]
+    Logout(LogOutArgs),
     /// Set a key
     #[command(after_help = kv::PUT_HELP, alias = "set")]
     Put(Box<PutArgs>),
@@ -193,6 +203,8 @@ impl Command {
     /// in which results and errors are printed.
     fn options(&self) -> (Option<&ClientArgs>, Format) {
         let client = match self {
+            Self::Login(args) => return args.client.used_if(false),
+            Self::Logout(args) => return (None, args.output.form),
             Self::Put(args) => &args.client,
             Self::Get(args) => &args.client,
             Self::Del(args) => &args.client,
@@ -247,13 +259,34 @@ pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
     runtime.block_on(run_with(command, root, &mut io)).code()
 }
 
+/// Completes the options of a command with a client of its own, `given`, by the saved cluster that they mean.
+/// `context` is its name, if one is given; the saved login is left out if the command `has_user`. Blocks like
+/// [`run`], and may ask for a password.
+///
+/// # Errors
+/// The exit code, if the saved cluster can't be used; the reason is printed.
+pub fn find_way(context: Option<String>, given: Way, has_user: bool) -> Result<Way, u8> {
+    let mut streams = Streams::of_process();
+    let mut io = streams.io();
+    let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
+    let way = runtime.and_then(|it| it.block_on(ConnectionArgs::way(context, given, has_user, &mut io)));
+    way.map_err(|failure| {
+        io.report(&failure);
+        failure.exit().code()
+    })
+}
+
 async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>) -> Exit {
     let (client, format) = command.options();
     io.format = format;
-    let asked = client.map_or(Ok(()), |client| client.connection.login.ask(io));
-    let outcome = match asked {
-        Ok(()) => dispatch(command, root, io).await,
-        Err(failure) => Err(failure),
+    let outcome = match client.map(|client| &client.connection) {
+        None => dispatch(command, root, io).await,
+        Some(connection) => match connection.prepare(io).await.map(|()| connection.clone()) {
+            Ok(connection) => {
+                dispatch(command, root, io).await.map_err(|failure| connection.explain(failure))
+            }
+            Err(failure) => Err(failure),
+        },
     };
     // The output before a failure belongs before the failure's message.
     let flushed = io.out.flush().map_err(Failure::from);
@@ -269,6 +302,8 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
 async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Command::Local(args) => local::run(*args, io).await,
+        Command::Login(args) => session::login(*args, io).await,
+        Command::Logout(args) => session::logout(args, io),
         Command::Put(args) => kv::put(*args, io).await,
         Command::Get(args) => kv::get(*args, io).await,
         Command::Del(args) => kv::del(*args, io).await,

@@ -60,7 +60,7 @@ impl<P: TypedValueParser> TypedValueParser for Noted<P> {
 }
 
 /// Who calls, for clusters that ask.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct LoginArgs {
     /// The user to act as; without a password it is asked for on the terminal
     #[arg(
@@ -112,6 +112,17 @@ pub(crate) enum Credentials {
     User { name: String, password: String },
 }
 
+impl Credentials {
+    /// Lets a client show them.
+    pub(crate) fn show(self, builder: Builder) -> Builder {
+        match self {
+            Self::Nobody => builder,
+            Self::Token(token) => builder.token(token),
+            Self::User { name, password } => builder.user(name, password),
+        }
+    }
+}
+
 impl LoginArgs {
     fn login(&self) -> Result<Login<'_>, Failure> {
         // An empty variable is how one unsets it for a single command.
@@ -151,16 +162,25 @@ impl LoginArgs {
         Ok(())
     }
 
-    /// Lets a client show who calls.
-    pub(crate) fn show(&self, builder: Builder) -> Result<Builder, Failure> {
-        Ok(match self.credentials()? {
-            Credentials::Nobody => builder,
-            Credentials::Token(token) => builder.token(token),
-            Credentials::User { name, password } => builder.user(name, password),
-        })
+    /// Whether a user or a token file is given.
+    pub(crate) fn is_given(&self) -> bool {
+        !matches!(self.login(), Ok(Login::Nobody))
     }
 
-    /// The things by which a caller is known, for commands that show them by themselves.
+    /// The password of a saved user: the one that is given, or else the answer to `question`.
+    pub(crate) fn password(&self, question: &str, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
+        match self.password.as_ref().filter(|password| !password.value.is_empty()) {
+            Some(password) => Ok(Some(password.value.clone())),
+            None => io.terminal.ask(question),
+        }
+    }
+
+    /// Whether a variable names the user.
+    pub(crate) fn is_user_exported(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| !user.is_option && !user.value.is_empty())
+    }
+
+    /// The things by which a caller is known.
     pub(crate) fn credentials(&self) -> Result<Credentials, Failure> {
         match self.login()? {
             Login::Nobody => Ok(Credentials::Nobody),
@@ -170,14 +190,16 @@ impl LoginArgs {
             }
             Login::User { name, password } => {
                 let password = password.or(self.typed.get().map(String::as_str));
-                let password = password.ok_or_else(|| {
-                    no_terminal(&format!("the password of {name}"))
-                        .hint("give it with KVORUM_PASSWORD or --password")
-                })?;
+                let password = password.ok_or_else(|| no_password(name))?;
                 Ok(Credentials::User { name: name.to_owned(), password: password.to_owned() })
             }
         }
     }
+}
+
+/// The failure of a command that can't ask for the password of `user`.
+pub(crate) fn no_password(user: &str) -> Failure {
+    no_terminal(&format!("the password of {user}")).hint("give it with KVORUM_PASSWORD or --password")
 }
 
 fn no_terminal(what: &str) -> Failure {

@@ -262,9 +262,9 @@ async fn a_reader_that_has_gone_ends_a_command_without_a_word() {
 #[tokio::test]
 async fn errors_of_usage_found_later_are_usage_errors_too() {
     let mut captured = Captured::default();
-    let command = parse(&["get", "k", "--endpoints", "https://a"]).unwrap();
+    let command = parse(&["get", "k", "--endpoints", "a:0"]).unwrap();
     assert_eq!(run_with(command, Root::command, &mut captured.io()).await, Exit::Usage);
-    assert!(captured.err().starts_with("error: endpoint \"https://a\""), "{}", captured.err());
+    assert!(captured.err().starts_with("error: endpoint \"a:0\""), "{}", captured.err());
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ pub struct Options {
         env = "KVORUM_CACERT",
         value_parser = OsStringValueParser::new()
     )]
-    ca: Option<OsString>,
+    pub ca: Option<OsString>,
     /// The certificate to show to nodes that want one
     #[arg(
         id = "tls_certificate",
@@ -27,7 +27,7 @@ pub struct Options {
         env = "KVORUM_CERT",
         value_parser = OsStringValueParser::new()
     )]
-    certificate: Option<OsString>,
+    pub certificate: Option<OsString>,
     /// The key of that certificate
     #[arg(
         id = "tls_key",
@@ -36,7 +36,7 @@ pub struct Options {
         env = "KVORUM_KEY",
         value_parser = OsStringValueParser::new()
     )]
-    key: Option<OsString>,
+    pub key: Option<OsString>,
     /// Trust any node, whatever its certificate says; for tests only
     #[arg(
         id = "tls_trusts_anybody",
@@ -44,7 +44,7 @@ pub struct Options {
         env = "KVORUM_INSECURE_SKIP_TLS_VERIFY",
         value_parser = FalseyValueParser::new()
     )]
-    trusts_anybody: bool,
+    pub trusts_anybody: bool,
 }
 
 impl Options {

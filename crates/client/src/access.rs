@@ -192,6 +192,21 @@ impl Client {
         Ok(AuthStatus { enabled, revision })
     }
 
+    /// Logs `user` in and gives a token for [`crate::Builder::token`]. Each node forgets the token when it
+    /// restarts, or when it has not seen it for `auth_token_ttl`. A login needs a majority.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the password is wrong; `Api` with code `auth_not_enabled` if nobody has to log in.
+    pub async fn log_in(&self, user: &str, password: &str) -> Result<String, Error> {
+        #[derive(Deserialize)]
+        struct LoginBody {
+            token: String,
+        }
+        let body = json!({ "name": user, "password": password });
+        let answer = self.execute(&call("authenticate", Effect::Read, &body)).await?;
+        Ok(answer.json::<LoginBody>()?.token)
+    }
+
     /// Asks every caller from now on who it is. There must be a user `root` with the role `root`.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ type Known = (&'static str, u16, &'static str, Option<&'static str>);
 
 const KNOWN: [Known; 24] = [
     // The client sends no empty name, so that this is about the caller.
-    ("user name is empty", 401, "unauthenticated", Some("this cluster asks who calls, and nobody was named")),
+    ("user name is empty", 401, "unauthenticated", Some("this cluster requires a login")),
     ("invalid auth token", 401, "invalid_token", Some("the token is not valid, or not any more")),
     (
         "revision of auth store is old",

@@ -38,6 +38,9 @@ pub struct LoginOptions {
         hide_env_values = true
     )]
     password: Option<String>,
+    /// The token of an earlier login, for a run without a user.
+    #[arg(skip)]
+    pub token: Option<String>,
 }
 
 impl fmt::Debug for LoginOptions {
@@ -47,6 +50,11 @@ impl fmt::Debug for LoginOptions {
 }
 
 impl LoginOptions {
+    /// Whether a user is named.
+    pub fn has_user(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| !user.is_empty())
+    }
+
     /// The user; `None` for a run of nobody in particular.
     pub(crate) fn login(&self) -> Result<Option<Login>, Invalid> {
         // An empty variable is how one unsets it for a single command.
@@ -104,7 +112,10 @@ impl Login {
 
 /// Logs the user of a run in, at the first endpoint that takes the login; answers the token.
 pub(crate) async fn log_in(plan: &Plan) -> Result<Option<HeaderValue>, RunError> {
-    let Some(login) = &plan.login else { return Ok(None) };
+    let Some(login) = &plan.login else {
+        let token = plan.args.login.token.as_deref().map(HeaderValue::try_from).transpose();
+        return token.map_err(|error| RunError::NoLogin(error.to_string()));
+    };
     let mut reasons = Vec::new();
     for endpoint in &plan.args.endpoints {
         let asking = async {
@@ -117,6 +128,8 @@ pub(crate) async fn log_in(plan: &Plan) -> Result<Option<HeaderValue>, RunError>
             timeout(plan.args.timeout, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()));
         match answer.and_then(|token| HeaderValue::try_from(token).map_err(|error| error.to_string())) {
             Ok(token) => return Ok(Some(token)),
+            // As with other commands, a user who is not needed does no harm. The words are etcd's.
+            Err(reason) if reason.contains("authentication is not enabled") => return Ok(None),
             Err(reason) => reasons.push(format!("{endpoint}: {reason}")),
         }
     }
@@ -127,6 +140,17 @@ pub(crate) async fn log_in(plan: &Plan) -> Result<Option<HeaderValue>, RunError>
 mod tests {
     use super::*;
     use crate::plan::tests::args;
+
+    #[tokio::test]
+    async fn a_user_is_ignored_without_authentication_and_a_saved_token_is_shown() {
+        let refusal = r#"{"code":9,"message":"etcdserver: authentication is not enabled"}"#;
+        let node = kvorum_scripted::Scripted::steps([kvorum_scripted::Step::reply(400, refusal)]).await;
+        let plan = Plan::new(args(&["--endpoints", node.addr(), "--user", "bob:p"])).unwrap();
+        assert_eq!(log_in(&plan).await.unwrap(), None);
+        let mut plan = Plan::new(args(&[])).unwrap();
+        plan.args.login.token = Some("t.1".to_owned());
+        assert_eq!(log_in(&plan).await.unwrap().unwrap(), "t.1");
+    }
 
     #[test]
     fn a_user_has_a_password_and_neither_is_shown() {

@@ -24,8 +24,9 @@ pub struct Args {
     /// Something else than a workload, of servers of etcd's API.
     #[command(subcommand)]
     pub scenario: Option<Scenario>,
-    /// Servers, as HOST:PORT; connections are spread over them in turn.
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:21001", value_name = "A,B,C")]
+    /// Servers, as HOST:PORT; connections are spread over them in turn [default: those of the last
+    /// `kvorum login`, or 127.0.0.1:21001].
+    #[arg(long, value_delimiter = ',', env = "KVORUM_ENDPOINTS", value_name = "A,B,C")]
     pub endpoints: Vec<String>,
     /// Ask /v1/status who leads, and talk to the leader only.
     #[arg(long)]
@@ -101,7 +102,7 @@ pub struct Args {
     /// The authorities to trust and the certificate to show.
     #[command(flatten)]
     pub tls: TlsOptions,
-    /// Who calls.
+    /// The user of the run.
     #[command(flatten)]
     pub login: LoginOptions,
 }
@@ -193,6 +194,9 @@ impl Plan {
         ];
         if let Some((_, message)) = checks.into_iter().find(|(holds, _)| !holds) {
             return Err(Invalid(message));
+        }
+        if args.endpoints.is_empty() {
+            args.endpoints.push("127.0.0.1:21001".to_owned());
         }
         let endpoints = args.endpoints.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?;
         let connector = Connector::new(&args.endpoints, &args.tls, args.api)?;

@@ -64,7 +64,7 @@ async fn enable_makes_the_first_administrator() {
     let cluster = Cluster { users: &["bob"], ..Cluster::default() };
     let (exit, captured, sent) = cluster.enable(&[], &["p", "p"]).await;
     assert_eq!((exit, sent), (Exit::Done, [ADD, GRANT, ENABLE].map(str::to_owned).to_vec()));
-    assert!(captured.out().contains("export KVORUM_USER=root"), "{}", captured.out());
+    assert!(captured.out().contains("kvorum login --user root"), "{}", captured.out());
     let (_, captured, sent) = cluster.enable(&["--new-password", "p", "--json"], &[]).await;
     let told: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!((told, sent.len()), (json!({ "enabled": true, "administrators": ["root"] }), 3));

@@ -65,6 +65,7 @@ fn found_in(folder: &Path, endpoints: &[String]) -> Option<String> {
         let addr = endpoint.split_once("://").map_or(endpoint.as_str(), |(_, addr)| addr);
         ["127.0.0.1:", "localhost:", "[::1]:"].iter().any(|here| addr.starts_with(here))
     };
+    // None at all stand for the default, which is here.
     if !endpoints.iter().all(is_here) {
         return None;
     }
