@@ -22,7 +22,7 @@ use kvorum::node::StartError;
 use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
 use kvorum::{Node, start_node, telemetry};
-use kvorum_cli::Way;
+use kvorum_cli::{Way, usage};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -56,7 +56,7 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTION")]
         options: Vec<OsString>,
     },
-    /// Make the data folder of a new cluster, out of a backup, an archive or a snapshot of etcd
+    /// Make the data folder of a new cluster from a backup, an archive or etcd's snapshot
     #[command(after_help = offline::RESTORE_HELP)]
     Restore(Box<RestoreArgs>),
     /// Make a new cluster of what is left when a majority is gone for good
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
         return run_as_etcd(options);
     }
     // Clap ends the process by itself, with 2 for wrong usage and 0 for --help.
-    let command = Cli::parse().command;
+    let command = usage::parse::<Cli>(std::env::args_os()).unwrap_or_else(|error| error.exit()).command;
     if matches!(command, Command::Serve(_) | Command::Restore(_) | Command::Recover(_)) {
         keep_files_private();
     }
@@ -90,7 +90,7 @@ fn main() -> ExitCode {
         Command::Recover(args) => ExitCode::from(offline::recover(&args)),
         Command::Bench { args, context } => ExitCode::from(bench(*args, context)),
         Command::Client(mut command) => match offline::open_archive(&mut command) {
-            Ok(()) => ExitCode::from(kvorum_cli::run(command, Cli::command)),
+            Ok(()) => ExitCode::from(kvorum_cli::run(command, || usage::presented(Cli::command()))),
             Err(code) => ExitCode::from(code),
         },
     }
@@ -368,5 +368,11 @@ mod tests {
     #[test]
     fn no_options_of_any_command_contradict_each_other() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_is_in_a_group_of_the_help() {
+        let help = usage::presented(Cli::command()).render_help().to_string();
+        assert!(!help.contains(usage::UNGROUPED), "{help}");
     }
 }

@@ -10,6 +10,7 @@
 
 mod file;
 mod flags;
+mod help;
 mod refusal;
 mod settings;
 #[cfg(test)]
@@ -54,7 +55,7 @@ pub fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     own: &ServeArgs,
 ) -> Result<Told, Refusal> {
-    let Some(mut given) = parse(arguments)? else { return Ok(Told::Print(help())) };
+    let Some(mut given) = parse(arguments)? else { return Ok(Told::Print(help::text())) };
     if given.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
         return Ok(Told::Print(format!("etcd Version: {LEVEL}\nKvorum Version: {version}\n")));
@@ -136,7 +137,7 @@ fn stray(argument: &str) -> Refusal {
 }
 
 fn with_usage(fault: &str) -> Refusal {
-    Refusal::usage(format!("{fault}\n{USAGE}"))
+    Refusal::usage(format!("{fault}\n{}", help::USAGE))
 }
 
 /// Adds what the variables of the environment say.
@@ -209,42 +210,4 @@ fn settle(given: Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
         }
     }
     Ok(settled)
-}
-
-const USAGE: &str = "Usage:
-
-  etcd [flags]
-    Run a node by etcd's options.
-
-  etcd --version
-    Print the version.
-
-  etcd -h | --help
-    List the flags.
-
-  etcd --config-file FILE
-    Take all options from a file; other flags and environment variables are ignored then.
-";
-
-/// The flags, by what becomes of them.
-fn help() -> String {
-    let list = |wanted: &dyn Fn(&Flag) -> bool| {
-        let flags = FLAGS.iter().filter(|flag| wanted(flag));
-        flags.map(|flag| format!("  --{}", flag.name)).collect::<Vec<_>>().join("\n")
-    };
-    let heeded = list(&|flag| flag.fate == Fate::Heeded);
-    let others = list(&|flag| flag.fate != Fate::Heeded);
-    format!(
-        "{USAGE}
-Each flag has an environment variable too: ETCD_DATA_DIR stands for --data-dir.
-Options that etcd lacks are set by the variables of `kvorum serve`, such as
-KVORUM_BACKUP_TO. The manual (docs/etcd.md) says what each flag does.
-
-Flags that are heeded:
-{heeded}
-
-Flags that are taken so that unit files need no change, or refused with a reason:
-{others}
-"
-    )
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{
-    Client, Condition, DeleteOptions, Deleted, Error, Found, GetOptions, Item, Operation, OperationResult,
-    PutOptions, Range, Txn, TxnOptions, Written,
+    Client, Condition, DeleteOptions, Deleted, Error, Found, GetOptions, Item, ListOptions, Operation,
+    OperationResult, PutOptions, Range, Txn, TxnOptions, Written,
 };
 use serde_json::json;
 
@@ -16,6 +16,7 @@ use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_i
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, cell, escape, item_json};
 use crate::past::Repeated;
+use crate::scan;
 
 pub(crate) const PUT_HELP: &str = help!(
     "  kvorum put greeting hello
@@ -31,6 +32,7 @@ pub(crate) const GET_HELP: &str = help!(
   kvorum get greeting -o json
   kvorum get greeting --revision 41
   kvorum get photo --write-to photo.jpg
+  kvorum get --prefix config/
 
 The value is printed as it is; a line break is added on a terminal only."
 );
@@ -87,6 +89,12 @@ pub struct GetArgs {
     /// Write the value into a file instead of printing it
     #[arg(long, value_name = "FILE")]
     write_to: Option<PathBuf>,
+    /// List all keys that begin with KEY, as `kvorum scan KEY` does
+    #[arg(long, conflicts_with = "write_to")]
+    prefix: bool,
+    /// With --prefix: leave the values out
+    #[arg(long, requires = "prefix")]
+    keys_only: bool,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -152,8 +160,13 @@ fn value(argument: Option<OsString>, file: Option<&Path>, io: &mut Io<'_>) -> Re
 
 pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let options = GetOptions { revision: args.revision, consistency: args.consistency.into() };
-    let key = bytes(args.key);
+    let (key, revision, consistency) = (bytes(args.key), args.revision, args.consistency.into());
+    if args.prefix {
+        let (range, keys_only) = (Range::Prefix(key), args.keys_only);
+        return scan::list(&client, ListOptions { range, limit: None, keys_only, revision, consistency }, io)
+            .await;
+    }
+    let options = GetOptions { revision, consistency };
     let Some(found) = client.get_with(&key, options).await? else {
         let at = args.revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
         let message = format!("key \"{}\" does not exist{at}", escape(&key));

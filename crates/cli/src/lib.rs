@@ -40,6 +40,7 @@ mod terminal;
 #[cfg(test)]
 mod testing;
 mod txn;
+pub mod usage;
 mod user;
 mod watch;
 
@@ -87,21 +88,21 @@ pub enum Command {
     #[command(after_help = session::LOGOUT_HELP)]
     Logout(LogOutArgs),
     /// Set a key
-    #[command(after_help = kv::PUT_HELP, alias = "set")]
+    #[command(after_help = kv::PUT_HELP, visible_alias = "set")]
     Put(Box<PutArgs>),
     /// Print a key's value
     #[command(after_help = kv::GET_HELP)]
     Get(Box<GetArgs>),
     /// Delete a key
-    #[command(after_help = kv::DEL_HELP, alias = "delete")]
+    #[command(after_help = kv::DEL_HELP, visible_alias = "delete")]
     Del(Box<DelArgs>),
     /// List keys and values, all at one revision
-    #[command(after_help = scan::HELP, aliases = ["list", "ls"])]
+    #[command(after_help = scan::HELP, visible_aliases = ["list", "ls"])]
     Scan(Box<ScanArgs>),
     /// Compare keys, and read and write several of them as one
     #[command(after_help = txn::HELP)]
     Txn(Box<TxnArgs>),
-    /// Tell what happens to keys
+    /// Print changes to keys as they happen
     #[command(after_help = watch::HELP)]
     Watch(Box<WatchArgs>),
     /// Show the versions of a key, deletions too
@@ -122,10 +123,10 @@ pub enum Command {
     /// Win an election and lead until Ctrl-C, or observe one
     #[command(after_help = lock::ELECT_HELP)]
     Elect(Box<ElectArgs>),
-    /// Give up the past below a revision
+    /// Discard the history below a revision
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
-    /// Let revisions go on beyond all that programs remember, after a restore
+    /// Move revisions past any that clients remember, after a restore
     #[command(after_help = bump::HELP)]
     BumpRevision(Box<BumpArgs>),
     /// Write all keys and values out as JSON lines
@@ -134,14 +135,14 @@ pub enum Command {
     /// Set keys from JSON lines, or from a snapshot of etcd
     #[command(after_help = import::HELP)]
     Import(Box<ImportArgs>),
-    /// Let a new cluster take the place of a running one, from etcd or back to it
+    /// Move a running cluster to a new one, from etcd or back to it
     #[command(after_help = migrate::HELP)]
     Migrate(Box<MigrateArgs>),
-    /// Store all of the cluster in a file, and look after such files
+    /// Back up the cluster to a file, and manage backups
     #[command(subcommand, after_help = backup::HELP)]
     Backup(Box<BackupAction>),
-    /// Show every node of the cluster and how it is
-    #[command(after_help = status::HELP)]
+    /// Show how the cluster is doing, and what to do about problems
+    #[command(after_help = status::HELP, visible_alias = "health")]
     Status(Box<StatusArgs>),
     /// Show and change the cluster's members
     #[command(subcommand, after_help = cluster::MEMBER_HELP)]
@@ -155,7 +156,7 @@ pub enum Command {
     /// Limit how many bytes the keys with a prefix may take
     #[command(subcommand, after_help = quota::HELP)]
     Quota(Box<QuotaAction>),
-    /// Ask callers who they are, or stop it; tell whether a user may do something
+    /// Turn authentication on or off, and check what a user may do
     #[command(subcommand, after_help = auth::HELP)]
     Auth(Box<AuthAction>),
     /// Show, add, change and delete users

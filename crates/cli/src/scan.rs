@@ -73,11 +73,15 @@ pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure>
         revision: args.revision,
         consistency: args.consistency.into(),
     };
+    if args.count { count(&client, &options, io).await } else { list(&client, options, io).await }
+}
+
+/// Prints keys in the form that the user chose.
+pub(crate) async fn list(client: &Client, options: ListOptions, io: &mut Io<'_>) -> Result<(), Failure> {
     match io.format {
-        _ if args.count => count(&client, &options, io).await,
-        Format::Text => text(&client, options, io).await,
-        Format::Json => json(&client, options, io).await,
-        Format::Table => table(&client, options, io).await,
+        Format::Text => text(client, options, io).await,
+        Format::Json => json(client, options, io).await,
+        Format::Table => table(client, options, io).await,
     }
 }
 

@@ -176,3 +176,15 @@ async fn the_line_that_undoes_a_deletion_goes_to_the_same_cluster_and_holds_no_s
     let (_, captured, _) = run(answer(1), &line).await;
     assert_eq!(captured.err(), "");
 }
+
+#[tokio::test]
+async fn get_with_a_prefix_lists_keys() {
+    let item = r#"{"key":"c/a","value":"v","create_revision":2,"mod_revision":2,"version":1}"#;
+    let node =
+        Scripted::steps([Step::reply(200, format!(r#"{{"revision":5,"items":[{item}],"more":false}}"#))])
+            .await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["get", "--prefix", "c/"]).await, Exit::Done);
+    assert_eq!(captured.out(), "c/a\tv\n");
+    assert!(node.requests()[0].target.contains("prefix=c"), "{:?}", node.requests());
+}
