@@ -137,6 +137,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let servers = Servers::start(listeners, &behind)?;
     let grpc_addr = servers.grpc_addr().map(tracing::field::display);
     let (cluster, limits) = (service.cluster_id(), &config.limits);
+    name_console(config, servers.http_addr());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = config.id,
@@ -302,6 +303,19 @@ fn shares(config: &Config) -> Result<Shares, StartError> {
         tracing::info!(limit, clients, spare, "files that may be open, and connections among them");
     }
     Ok(shares)
+}
+
+/// Logs where a browser finds the console of a node that listens at `bound`. etcd's options give it no port.
+fn name_console(config: &Config, bound: SocketAddr) {
+    if config.serving.console == ConsoleMode::Off || config.etcd.is_some() {
+        return;
+    }
+    let scheme = if config.security.tls.clients.is_on() { "https" } else { "http" };
+    let addr = match config.network.advertise_addr.rsplit_once(':') {
+        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+        _ => bound.to_string(),
+    };
+    tracing::info!("the console is at {scheme}://{addr}/console/");
 }
 
 /// The address that peers are told: as configured, with the port that the system

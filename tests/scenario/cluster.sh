@@ -392,6 +392,8 @@ while IFS= read -r line; do
     tried=$((tried + 1))
 done < <(sed -n '/^Try,/,/^API/s/^  //p' "$WORK/nodelocal.log")
 ((tried == 5)) || fail local "it said to try $tried commands instead of 5"
+console=$(sed -n 's/^Open the console: //p' "$WORK/nodelocal.log")
+curl -fsS --cacert "${KVORUM_CACERT:?}" "$console" >/dev/null || fail local 'its console does not open'
 kill -TERM "$LOCAL"
 until_true local 'the local cluster stops when asked to' has_ended "$LOCAL"
 status=0

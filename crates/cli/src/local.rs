@@ -41,8 +41,9 @@ pub(crate) const HELP: &str = help!(
 
 Ctrl-C stops all nodes. Their data stays in the data folder: run the command again
 to go on with the same cluster, with more --nodes to enlarge it, or delete the
-folder to begin anew. A node that dies is not restarted. If this process itself is
-killed with SIGKILL, its nodes go on running and must be ended by hand."
+folder to begin anew. A node that dies is not restarted, but the line that starts it is
+printed. If this process itself is killed with SIGKILL, its nodes go on running and
+must be ended by hand."
 );
 
 /// Arguments of `local`.
@@ -57,8 +58,8 @@ pub struct LocalArgs {
     /// Node 1 listens on this port of 127.0.0.1, the next ones on the ports that follow
     #[arg(long, value_name = "PORT", default_value_t = 21001, value_parser = clap::value_parser!(u16).range(1..))]
     base_port: u16,
-    /// Node 1 serves etcd's API on this port, node 2 on the one 20000 above it, node 3 30000 and
-    /// so on, and where that is too high on those that follow node 1's; 0 is none
+    /// Node 1 serves etcd's API on this port, the next ones on the ports that follow, or after 2379 on
+    /// 22379, 32379 and so on; 0 is none
     #[arg(long, value_name = "PORT", default_value_t = 2379)]
     grpc_base_port: u16,
     /// Speak TLS only, by certificates that are made for it in the data folder
@@ -106,7 +107,11 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
             let asks = client.auth_status().await.is_ok_and(|status| status.enabled);
             let user = if asks { "\n  export KVORUM_USER=root" } else { "" };
             let greeted = greet(&plan, &fleet, given.is_none(), certificates.as_ref(), user, io);
-            if greeted.is_ok() { supervise(&mut fleet, &mut stop, io).await } else { greeted }
+            if greeted.is_ok() {
+                supervise(&mut fleet, given.is_some(), &mut stop, io).await
+            } else {
+                greeted
+            }
         }
         Ok(false) => Ok(()),
         Err(failure) => Err(failure),
@@ -120,7 +125,12 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
 }
 
 /// Waits for the user to end the cluster, telling when a node dies.
-async fn supervise(fleet: &mut Fleet, stop: &mut StopSignals, io: &mut Io<'_>) -> Result<(), Failure> {
+async fn supervise(
+    fleet: &mut Fleet,
+    needs_secret: bool,
+    stop: &mut StopSignals,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     while fleet.alive() > 0 {
         let (node, status) = tokio::select! {
             biased;
@@ -134,6 +144,10 @@ async fn supervise(fleet: &mut Fleet, stop: &mut StopSignals, io: &mut Io<'_>) -
         };
         let log = node.log.display();
         io.note(&format!("node {} has ended ({status}), {rest}; its log is {log}", node.id));
+        if fleet.alive() > 0 {
+            let secret = if needs_secret { " that has the secret in KVORUM_CLUSTER_SECRET" } else { "" };
+            io.note(&format!("start it again in another terminal{secret}:\n  {}", fleet.start_line(node.id)));
+        }
     }
     Err(Failure::failed("local", "all nodes have ended"))
 }
@@ -165,14 +179,18 @@ fn greet(
     } else {
         String::new()
     };
-    let exports =
-        certificates.map_or_else(String::new, |certificates| format!("\n{}", certificates.exports()));
+    let authority = certificates.map(|certificates| certificates.authority.display());
+    let (exports, trust) = authority.map_or_else(Default::default, |file| {
+        (format!("\n  export KVORUM_CACERT={file}"), format!("\nYour browser has to trust {file}."))
+    });
     let options = certificates.map_or("", |_| tls::OPTIONS);
     let etcdctl = first.grpc_addr.as_ref().map_or_else(String::new, |addr| {
         format!("\n  ETCDCTL_API=3 etcdctl --endpoints {scheme}://{addr}{options} get greeting")
     });
     io.line(&format!(
         "
+Open the console: {scheme}://{}/console/{trust}
+
 Try, in another terminal:
 
   export KVORUM_ENDPOINTS={endpoints}{secret}{exports}{user}
@@ -184,6 +202,7 @@ Try, in another terminal:
 
 API documentation: {scheme}://{}/docs/
 Ctrl-C stops the cluster; its data stays in {}.",
+        first.addr,
         first.addr,
         last.addr,
         first.addr,

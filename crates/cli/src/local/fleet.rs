@@ -4,7 +4,8 @@
 //! this process alone, which then ends the children in order. A child is signalled
 //! only while it has not been waited for, so its process id is certainly its own.
 
-use std::ffi::OsString;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
@@ -65,6 +66,8 @@ pub(super) struct Fleet {
     running: Vec<Running>,
     /// The beginnings of the logs of nodes that have ended.
     ended: Vec<(u64, u64)>,
+    /// For each node, the line by which a shell starts it as it was started here.
+    start_lines: BTreeMap<u64, String>,
 }
 
 impl Fleet {
@@ -78,7 +81,7 @@ impl Fleet {
         let cannot = |what: String| Failure::failed("local", what);
         let program = std::env::current_exe()
             .map_err(|error| cannot(format!("cannot find this program's own file: {error}")))?;
-        let mut fleet = Self { running: Vec::new(), ended: Vec::new() };
+        let mut fleet = Self { running: Vec::new(), ended: Vec::new(), start_lines: BTreeMap::new() };
         let mut tls = certificates.into_iter().flat_map(Certificates::serve_args);
         for node in &plan.nodes {
             let log = crate::files::private().append(true).open(&node.log);
@@ -105,9 +108,15 @@ impl Fleet {
                 .kill_on_drop(true)
                 .spawn()
                 .map_err(|error| cannot(format!("cannot start {}: {error}", program.display())))?;
+            fleet.start_lines.insert(node.id, shell_line(command.as_std(), &node.log));
             fleet.running.push(Running { plan: node.clone(), child, log_start });
         }
         Ok(fleet)
+    }
+
+    /// The line by which a shell starts a node again, in any folder.
+    pub(super) fn start_line(&self, id: u64) -> &str {
+        self.start_lines.get(&id).map_or("", String::as_str)
     }
 
     /// How many nodes run.
@@ -172,6 +181,19 @@ impl Fleet {
     }
 }
 
+fn shell_line(command: &std::process::Command, log: &Path) -> String {
+    let quoted = |word: &OsStr| {
+        let word = word.to_string_lossy();
+        let is_plain =
+            !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c));
+        if is_plain { word.into_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    };
+    let words: Vec<_> =
+        std::iter::once(command.get_program()).chain(command.get_args()).map(quoted).collect();
+    let folder = std::env::current_dir().unwrap_or_else(|_| ".".into());
+    format!("cd {} && {} 2>>{}", quoted(folder.as_os_str()), words.join(" "), quoted(log.as_os_str()))
+}
+
 fn describe(status: std::io::Result<ExitStatus>) -> String {
     status.map_or_else(|error| format!("cannot be waited for: {error}"), |status| status.to_string())
 }
@@ -192,6 +214,15 @@ fn tail(path: &Path, start: u64) -> std::io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shell_repeats_a_command_word_for_word_from_its_line() {
+        let mut command = std::process::Command::new("printf");
+        command.args(["%s|", "a b", "it's", "", "$HOME"]);
+        let line = shell_line(&command, Path::new("/dev/null"));
+        let done = std::process::Command::new("sh").args(["-c", &line]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&done.stdout), "a b|it's||$HOME|", "{line}");
+    }
 
     #[test]
     fn tail_shows_the_last_lines_of_this_run_only() {

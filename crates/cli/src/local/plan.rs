@@ -95,12 +95,12 @@ impl Plan {
 }
 
 /// The port of etcd's API of node `id`, as local clusters of etcd are used to having them: 2379,
-/// 22379, 32379.
+/// 22379, 32379. From any other base they count up.
 fn grpc_port(base: u16, id: u16) -> Option<u16> {
     if base == 0 {
         return None;
     }
-    let step = if id == 1 { Some(0) } else { id.checked_mul(10_000) };
+    let step = id.checked_mul(10_000).filter(|_| id > 1 && base == 2379);
     step.and_then(|step| base.checked_add(step)).or_else(|| base.checked_add(id - 1))
 }
 
@@ -135,6 +135,7 @@ mod tests {
             plan.nodes.iter().map(port).collect::<Vec<_>>()
         };
         assert_eq!(ports(3, 0), [None; 3]);
+        assert_eq!(ports(3, 44751), [Some(44751), Some(44752), Some(44753)]);
         let many = ports(99, 2379);
         assert!(many.iter().all(Option::is_some));
         assert_eq!(std::collections::BTreeSet::from_iter(&many).len(), 99);

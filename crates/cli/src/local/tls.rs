@@ -1,4 +1,6 @@
 //! The certificates of a local cluster: new ones at each start, by an authority that stays.
+//!
+//! Clients are asked for none, so that a browser can open the console.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -7,7 +9,7 @@ use kvorum_certs::Role;
 use kvorum_client::Tls;
 
 use super::plan::{NodePlan, Plan};
-use crate::cert::{LOOPBACK, Owner, Signed, Store, exports};
+use crate::cert::{LOOPBACK, Owner, Signed, Store};
 use crate::failure::Failure;
 
 /// Longer than any of these clusters runs.
@@ -15,21 +17,18 @@ const DAYS: u32 = 365;
 /// The folder of the certificates in the cluster's own.
 const FOLDER: &str = "certs";
 
-/// The options by which curl and etcdctl show what the variables of [`Certificates::exports`] name.
-pub(super) const OPTIONS: &str = " --cacert $KVORUM_CACERT --cert $KVORUM_CERT --key $KVORUM_KEY";
+/// The options by which curl and etcdctl trust the nodes.
+pub(super) const OPTIONS: &str = " --cacert $KVORUM_CACERT";
 
-/// The files by which nodes and clients of a local cluster know each other.
+/// The files by which the nodes of a local cluster are known.
 pub(super) struct Certificates {
-    authority: PathBuf,
-    /// The certificates that it has taken back.
-    revoked: PathBuf,
+    pub(super) authority: PathBuf,
     /// The nodes', in their order.
     nodes: Vec<Signed>,
-    client: Signed,
 }
 
 impl Certificates {
-    /// Makes them for all nodes of a plan, and one for clients.
+    /// Makes them for all nodes of a plan.
     pub(super) fn make(plan: &Plan) -> Result<Self, Failure> {
         // Commands are run in other folders too.
         let mut store = Store::open(&std::path::absolute(&plan.folder)?.join(FOLDER))?;
@@ -40,34 +39,25 @@ impl Certificates {
             role: Role::Member,
         };
         let nodes = store.sign(plan.nodes.iter().map(node).collect(), DAYS, true)?;
-        let client = Owner { name: "client".to_owned(), hosts: Vec::new(), role: Role::Client };
-        let client = store.sign(vec![client], DAYS, true)?.pop().expect("one was asked for");
-        Ok(Self { authority: store.authority_file(), revoked: store.list_file(), nodes, client })
+        Ok(Self { authority: store.authority_file(), nodes })
     }
 
     /// The way in which clients speak to the nodes.
     pub(super) fn tls(&self) -> Tls {
-        Tls::new().ca(&self.authority).certificate(&self.client.certificate, &self.client.key)
+        Tls::new().ca(&self.authority)
     }
 
     /// The arguments of each node's `serve`.
-    pub(super) fn serve_args(&self) -> impl Iterator<Item = [OsString; 8]> {
+    pub(super) fn serve_args(&self) -> impl Iterator<Item = [OsString; 6]> {
         self.nodes.iter().map(|node| {
             [
                 "--cert-file".into(),
                 node.certificate.clone().into(),
                 "--key-file".into(),
                 node.key.clone().into(),
-                "--trusted-ca-file".into(),
+                "--peer-trusted-ca-file".into(),
                 self.authority.clone().into(),
-                "--client-crl-file".into(),
-                self.revoked.clone().into(),
             ]
         })
-    }
-
-    /// The lines by which commands show the clients' certificate.
-    pub(super) fn exports(&self) -> String {
-        exports(&self.authority, &self.client)
     }
 }
