@@ -79,6 +79,12 @@ pub enum ConfigError {
         /// The option.
         option: &'static str,
     },
+    /// Neither of the two options without a default is set.
+    #[error(
+        "id and data_dir are not set: give --id and --data-dir, KVORUM_ID and KVORUM_DATA_DIR, or both \
+         in the configuration file; to try Kvorum out, run `kvorum local`"
+    )]
+    Unconfigured,
     /// An option's value cannot be used.
     #[error("{option} is {value}: {bound}")]
     Value {
@@ -192,6 +198,9 @@ impl Config {
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {
+        if options.id.is_none() && options.data_dir.is_none() {
+            return Err(ConfigError::Unconfigured);
+        }
         let (id, data_dir) = (own_id(options)?, named!(options.data_dir).required()?);
         let network = NetworkConfig::from_options(options)?;
         let cores = thread::available_parallelism().map_or(1, usize::from);

@@ -219,6 +219,8 @@ fn missing_id_names_flag_variable_and_key() {
     assert_eq!(message, "id is not set: give --id, KVORUM_ID, or id in the configuration file");
     let message = Config::load(args(&["--id", "1"])).expect_err("no folder").to_string();
     assert!(message.contains("--data-dir, KVORUM_DATA_DIR, or data_dir"), "{message}");
+    let message = Config::load(args(&[])).expect_err("neither").to_string();
+    assert!(message.contains("--id and --data-dir"), "{message}");
 }
 
 #[test]

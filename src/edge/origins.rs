@@ -20,7 +20,8 @@ const PRIVATE: [&str; 5] = ["internal", "local", "localhost", "svc", "test"];
 
 /// What anybody may read, for it tells only how the node is: probes and scrapers come by whatever
 /// name they were given.
-const OPEN: [&str; 6] = ["/health", "/livez", "/metrics", "/ready", "/readyz", "/version"];
+const OPEN: [&str; 7] =
+    ["/health", "/livez", "/metrics", "/metrics/prometheus", "/ready", "/readyz", "/version"];
 
 /// What stands for all hosts, or all origins.
 pub const ANY: &str = "*";

@@ -59,7 +59,7 @@ impl From<SeedWrite> for Command {
 #[utoipa::path(
     post,
     path = "/write",
-    tag = "seed",
+    tag = "simple",
     request_body(content = SeedWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
     params(("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once")),
     responses(
@@ -89,7 +89,7 @@ pub(super) fn done() -> HttpResponse {
 #[utoipa::path(
     post,
     path = "/read",
-    tag = "seed",
+    tag = "simple",
     request_body(content = String, content_type = "application/json", example = json!("k")),
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
@@ -118,7 +118,7 @@ pub(super) async fn read(mut call: Call) -> Result<HttpResponse, Failure> {
 #[utoipa::path(
     method(get, post),
     path = "/read-all",
-    tag = "seed",
+    tag = "simple",
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
         (status = 200, description = "all keys and values", body = Object, content_type = "application/json", example = json!({"k": "v"})),

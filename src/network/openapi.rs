@@ -35,11 +35,12 @@ const PAGE: &str = "/docs/";
         access::can, alarms::list, alarms::disarm,
         quotas::list, quotas::get, quotas::set, quotas::remove,
         status::health, status::ready, status::version, status::status, status::metrics, load::load,
+        status::metrics_text,
         document, to_page, page, console::from_top, console::to_page, console::file,
     ),
     components(schemas(kv::CountAnswer, watch::ProgressMessage)),
     tags(
-        (name = "seed", description = "JSON strings in, JSON strings out; reads are local unless asked otherwise"),
+        (name = "simple", description = "JSON strings in, JSON strings out; reads are local unless asked otherwise"),
         (name = "kv", description = "raw bytes, conditions, pages; linearizable unless asked otherwise"),
         (name = "txn", description = "many operations in one call: all at one revision, or in bulk"),
         (name = "leases", description = "keys that go when nobody keeps them alive"),

@@ -126,6 +126,7 @@ impl Table {
         self.on_open("/ready", Matching::Whole, status::ready);
         self.on_open("/version", Matching::Whole, status::version);
         self.on_open("/metrics", Matching::Whole, status::metrics);
+        self.on_open("/metrics/prometheus", Matching::Whole, status::metrics_text);
         self.on_open("/", Matching::Whole, console::from_top);
         self.on_open("/console", Matching::Whole, console::to_page);
         self.on_open("/console/{file}", Matching::Tail, console::file);

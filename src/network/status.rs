@@ -106,3 +106,15 @@ pub(super) async fn metrics(call: OpenCall) -> Result<HttpResponse, Failure> {
         None => Ok(HttpResponse::Ok().json(call.node().raft_metrics(&sight))),
     }
 }
+
+/// Metrics as Prometheus' text.
+///
+/// The same figures as `/metrics` gives a scraper, whatever `Accept` says.
+#[utoipa::path(get, path = "/metrics/prometheus", tag = "status",
+    responses((status = 200, description = "the metrics", content_type = "text/plain", body = String)))]
+pub(super) async fn metrics_text(call: OpenCall) -> Result<HttpResponse, Failure> {
+    call.query(&[])?;
+    let sight = call.sight().await;
+    let text = call.node().prometheus(Form::Classic, &sight);
+    Ok(HttpResponse::Ok().content_type(Form::Classic.content_type()).body(text))
+}

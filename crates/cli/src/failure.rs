@@ -125,6 +125,16 @@ impl Failure {
         self
     }
 
+    /// The same failure; if it is that there is no such user or role, with the name.
+    #[must_use]
+    pub(crate) fn naming(self, user: Option<&str>, role: Option<&str>) -> Self {
+        match (self.code(), user, role) {
+            ("user_not_found", Some(user), _) => self.saying(format!("there is no user {user:?}")),
+            ("role_not_found", _, Some(role)) => self.saying(format!("there is no role {role:?}")),
+            _ => self,
+        }
+    }
+
     /// Its stable code; empty if it says nothing.
     pub(crate) fn code(&self) -> &str {
         if let Self::Report(report) = self { &report.code } else { "" }
@@ -251,8 +261,12 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::ConditionFailed { .. } => "read the key again and decide by its current revision",
         // The node has named the command that helps.
         Error::Unavailable { message } if message.contains("`kvorum ") => return None,
+        // A node that refuses for overload names the bound that was reached.
+        Error::Unavailable { message } if message.contains("(bound: ") => {
+            "the cluster is busy: try again later, or send fewer requests at a time"
+        }
         Error::Unavailable { .. } => {
-            "see `kvorum status`; a majority of the members must be running, and one of them be asked"
+            "see `kvorum status`; a majority of the members must be running, and --endpoints must name one"
         }
         Error::Transport { tls: Some(fault), .. } => fault.remedy(),
         Error::Transport { tls: None, .. } => {
@@ -280,7 +294,7 @@ fn hint_for_refusal(code: &str) -> Option<&'static str> {
         "role_not_found" => "`kvorum role list` shows all roles",
         "right_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
         "user_exists" => "`kvorum user passwd` gives it another password",
-        "no_root_user" | "no_root_role" => "`kvorum auth enable` mends that",
+        "no_root_user" | "no_root_role" => "`kvorum auth enable` sets that up",
         "unauthorized" => {
             "pass the cluster's secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or with --token-file the operator-token of the one node that --endpoints names"
         }
@@ -403,6 +417,13 @@ mod tests {
         Failure::from(api("answer_lost")).print(&mut text, Format::Text).unwrap();
         let text = String::from_utf8(text).unwrap();
         assert!(text.starts_with("error: m\nhint: it was carried out"), "{text}");
+    }
+
+    #[test]
+    fn overload_is_not_blamed_on_a_majority() {
+        let hint = |message: &str| hint_for(&Error::Unavailable { message: message.to_owned() }).unwrap();
+        assert!(hint("node 1 has no room (bound: memory); it was not carried out").contains("busy"));
+        assert!(hint("no leader").contains("majority"));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, LONG_TIMEOUT, bytes, help, parse_duration, parse_ttl};
 use crate::failure::{Exit, Failure};
-use crate::output::{Io, escape, key_json, or_dash};
+use crate::output::{Io, cell, escape, key_json, or_dash};
 use crate::signals::StopSignals;
 
 /// How long to try to give back what is held; the lease ends by itself too.
@@ -26,6 +26,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// For so long a signal does not keep from it: it may be the one that has ended the
 /// command, and be told of later.
 const UNDISTURBED: Duration = Duration::from_millis(500);
+/// How long to ask who holds a lock, after waiting for it has ended.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The code of a lock that is taken.
+const HELD: &str = "lock_held";
 /// Before it is queued for anew.
 const QUEUE_AGAIN: Duration = Duration::from_millis(500);
 
@@ -49,6 +53,7 @@ command goes on; while it is stopped (Ctrl-Z), nobody renews the lock's lease.
 With --wait, exit code 4 says that someone else holds the lock; 5, that the cluster did
 not tell in time.
 
+The value of the lock's key names the host and the process that hold it.
 Locks exclude each other with those of `etcdctl lock` and of etcd's client libraries.",
     "  6  the lock was lost while it was held, and the command was killed
   *  with a command, the command's own\n"
@@ -111,10 +116,10 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let behind = AtomicBool::new(false);
     let acquire = async |session: &Session| {
         behind.store(false, Ordering::Relaxed);
-        if args.wait == Some(Duration::ZERO) {
-            return session.try_lock(&name).await?.ok_or_else(|| taken(&name));
+        let candidate = session.enter(&name, this_process()).await?;
+        if args.wait == Some(Duration::ZERO) && !candidate.is_first() {
+            return Err(taken(&name));
         }
-        let candidate = session.enter(&name, Bytes::new()).await?;
         behind.store(!candidate.is_first(), Ordering::Relaxed);
         Ok(candidate.wait().await?)
     };
@@ -123,7 +128,10 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let mut stop = StopSignals::new()?;
     let wait = args.wait.filter(|wait| !wait.is_zero());
     let patience = Patience { deadline: wait.map(|wait| Instant::now() + wait), late: &late };
-    let (session, held) = begin(&client, args.ttl, acquire, &patience, &mut stop).await?;
+    let (session, held) = match begin(&client, args.ttl, acquire, &patience, &mut stop).await {
+        Err(failure) if failure.code() == HELD => return Err(with_holder(failure, &client, &name).await),
+        begun => begun?,
+    };
     let outcome = match args.command.split_first() {
         None => announce_and_hold(&session, &held, None, &mut stop, io).await,
         Some((program, arguments)) => {
@@ -135,9 +143,25 @@ pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure>
     outcome
 }
 
+/// The value of a lock, by which others see who holds it.
+fn this_process() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "unknown".to_owned());
+    format!("{}, pid {}", host.trim(), std::process::id())
+}
+
+/// Names the holder of a lock that is taken, if that has said who it is.
+async fn with_holder(failure: Failure, client: &Client, name: &[u8]) -> Failure {
+    match tokio::time::timeout(HOLDER_TIMEOUT, client.observe(name).next()).await {
+        Ok(Ok(Some(Leader { value, .. }))) if !value.is_empty() => failure
+            .saying(format!("lock \"{}\" is held by {}", escape(name), cell(&value)))
+            .with(json!({ "holder": escape(&value) })),
+        _ => failure,
+    }
+}
+
 fn taken(name: &[u8]) -> Failure {
     let message = format!("lock \"{}\" is held by someone else", escape(name));
-    Failure::new(Exit::ConditionFailed, "lock_held", message)
+    Failure::new(Exit::ConditionFailed, HELD, message)
 }
 
 fn not_told(name: &[u8]) -> Failure {

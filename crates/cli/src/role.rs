@@ -167,6 +167,17 @@ impl RoleAction {
 }
 
 pub(crate) async fn role(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    let name = match &action {
+        RoleAction::Add { .. } | RoleAction::List { .. } => None,
+        RoleAction::Get { role, .. }
+        | RoleAction::Delete { role, .. }
+        | RoleAction::Grant { role, .. }
+        | RoleAction::Revoke { role, .. } => Some(role.clone()),
+    };
+    carry_out(action, io).await.map_err(|failure| failure.naming(None, name.as_deref()))
+}
+
+async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         RoleAction::Add { role, client } => {
             client.client()?.role_add(&role).await?;

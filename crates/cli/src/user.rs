@@ -129,6 +129,19 @@ impl UserAction {
 }
 
 pub(crate) async fn user(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
+    let (user, role) = match &action {
+        UserAction::Add { .. } | UserAction::List { .. } => (None, None),
+        UserAction::Get { name, .. } | UserAction::Delete { name, .. } | UserAction::Passwd { name, .. } => {
+            (Some(name.clone()), None)
+        }
+        UserAction::Grant { name, role, .. } | UserAction::Revoke { name, role, .. } => {
+            (Some(name.clone()), Some(role.clone()))
+        }
+    };
+    carry_out(action, io).await.map_err(|failure| failure.naming(user.as_deref(), role.as_deref()))
+}
+
+async fn carry_out(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         UserAction::Add { name, no_password, new_password, client } => {
             if name.contains(':') && !no_password {

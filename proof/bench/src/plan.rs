@@ -187,7 +187,7 @@ impl Plan {
             (!(grpc && args.leader_only), "--leader-only asks by HTTP, not by --api grpc".to_owned()),
             (
                 !(grpc && matches!(args.workload, Workload::SeedPut | Workload::SeedRead)),
-                "the seed's workloads are calls by HTTP, not by --api grpc".to_owned(),
+                "the simple workloads are calls by HTTP, not by --api grpc".to_owned(),
             ),
             (!(grpc && args.idempotency_keys), "--api grpc has no --idempotency-keys".to_owned()),
             (!(load && args.ops.is_some()), "--ops makes no sense with `load`; use --keys".to_owned()),
@@ -273,7 +273,7 @@ pub(crate) mod tests {
         assert!(refused(&["--endpoints", "a:1,b"]).contains('b'));
         assert!(refused(&["--endpoints", "a:1/x"]).contains("HOST:PORT"));
         assert!(refused(&["--workload", "load", "--ops", "3"]).contains("--ops"));
-        assert!(refused(&["--api", "grpc", "--workload", "seed-put"]).contains("--api grpc"));
+        assert!(refused(&["--api", "grpc", "--workload", "simple-put"]).contains("--api grpc"));
         assert!(refused(&["--api", "grpc", "--leader-only"]).contains("--leader-only"));
         assert!(Cli::try_parse_from(["bench", "--read-percent", "101"]).is_err());
         assert!(Cli::try_parse_from(["bench", "--duration", "-1"]).is_err());

@@ -22,8 +22,10 @@ pub enum Workload {
     /// Writes and linearizable reads; see `--read-percent`.
     Mixed,
     /// Writes through `POST /write`.
+    #[value(name = "simple-put", alias = "seed-put")]
     SeedPut,
     /// Local reads through `POST /read`.
+    #[value(name = "simple-read", alias = "seed-read")]
     SeedRead,
     /// Writes every key exactly once, in order, and retries what failed.
     Load,

@@ -77,8 +77,9 @@ impl Failure {
 
     /// Prints it on standard error, and gives the exit code `code` back.
     pub(super) fn tell(&self, form: Format, code: u8) -> u8 {
-        // There is nowhere left to say that standard error is gone.
-        let _ = self.print(form, &mut io::stderr());
+        let mut text = Vec::new();
+        let _ = self.print(form, &mut text);
+        kvorum_cli::tell(String::from_utf8_lossy(&text).trim_end());
         code
     }
 

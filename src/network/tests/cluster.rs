@@ -169,4 +169,5 @@ fn prometheus_gets_text_in_the_form_that_it_asks_for() {
         assert_eq!(answer.text().ends_with("\n# EOF\n"), is_open, "{accept}");
     }
     assert_eq!(t.call_with("GET", "/metrics", &[("Accept", "*/*")], "").json()["id"], 1);
+    assert!(t.call("GET", "/metrics/prometheus", "").text().contains("\nkvorum_node_id 1\n"));
 }

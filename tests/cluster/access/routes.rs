@@ -9,11 +9,12 @@ use super::{ALARMS, Callers, SECRET, attach_a_key, base64, fast, guard, set_alar
 use crate::support::cluster::TestCluster;
 
 /// The calls over HTTP that everybody may make: they tell of no key.
-const OPEN: [&str; 7] = [
+const OPEN: [&str; 8] = [
     "GET /health",
     "GET /ready",
     "GET /version",
     "GET /metrics",
+    "GET /metrics/prometheus",
     "GET /",
     "GET /console",
     "GET /console/{file}",

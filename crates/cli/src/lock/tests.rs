@@ -18,7 +18,7 @@ fn item(key: &str, value: &str, revision: i64) -> Value {
 async fn node(ttl: i64, first: &'static str, alive: bool) -> Scripted {
     let lease = move || Step::reply(200, json!({ "revision": 5, "id": 2737, "ttl": ttl }).to_string());
     Scripted::start(move |request: &Request| {
-        let first = item(first, "", if first == "l/ab1" { 9 } else { 3 });
+        let first = item(first, "kv7, pid 8", if first == "l/ab1" { 9 } else { 3 });
         match (request.method.as_str(), request.target.as_str()) {
             ("POST", "/v1/leases") => lease(),
             ("POST", "/v1/leases/2737/keep-alive") if alive => lease(),
@@ -226,8 +226,16 @@ async fn a_lock_that_is_taken_is_waited_for_no_longer_than_said() {
         assert_eq!(exit, Exit::ConditionFailed, "{wait}");
         let error: Value = serde_json::from_str(captured.err()).unwrap();
         assert_eq!(error["error"]["code"], "lock_held", "{wait}");
-        assert!(released(&node), "{wait}: it does not stay in the queue");
+        assert_eq!(error["error"]["message"], "lock \"l\" is held by kv7, pid 8", "{wait}");
     }
+    let requests = node.requests();
+    assert_eq!(
+        requests.iter().filter(|request| request.method == "DELETE").count(),
+        2,
+        "it leaves the queue"
+    );
+    let own = format!(", pid {}\"", std::process::id());
+    assert!(requests.iter().any(|request| String::from_utf8_lossy(&request.body).contains(&own)));
 }
 
 #[tokio::test]

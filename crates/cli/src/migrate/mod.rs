@@ -60,9 +60,11 @@ With --hand-over, once both are equal, it stops the old one by the alarms NOSPAC
 CORRUPT, brings the last changes, users, roles and leases over, and leaves the old one
 stopped: point clients to the new one then. Revisions stay as they were, so that no
 client has to read anything anew. If it fails, the old one goes on as if nothing was.
-With --no-alarms you have stopped all that writes there yourself.
+Clients that still call the old one then get `etcdserver: corrupt cluster`. Nothing is
+corrupt: that is etcd's wording for the alarm. With --no-alarms you have stopped all
+writers yourself.
 
-The options for TLS and for who calls hold for both sides; --from-cacert, --from-cert
+The options for TLS and for the user apply to both sides; --from-cacert, --from-cert
 and --from-key are for the old one alone. Where authentication is enabled, it takes a
 user who has the role root."
 );

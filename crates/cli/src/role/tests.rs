@@ -75,3 +75,17 @@ async fn list_has_one_name_a_line() {
     let (_, captured, _) = run(names(), &["role", "list", "-o", "json"]).await;
     assert_eq!(captured.out(), "{\"roles\":[\"app\",\"root\"]}\n");
 }
+
+#[tokio::test]
+async fn a_role_or_user_that_is_missing_is_named() {
+    for (code, line, said) in [
+        ("role_not_found", &["role", "get", "r"][..], "error: there is no role \"r\"\n"),
+        ("role_not_found", &["user", "grant", "u", "r"], "error: there is no role \"r\"\n"),
+        ("user_not_found", &["user", "grant", "u", "r"], "error: there is no user \"u\"\n"),
+    ] {
+        let node = Scripted::steps([Step::error(404, code)]).await;
+        let mut captured = Captured::default();
+        assert_eq!(captured.run(&node, line).await, Exit::NotFound);
+        assert!(captured.err().starts_with(said), "{}", captured.err());
+    }
+}
