@@ -187,10 +187,7 @@ impl ReadIndex {
         match self.inner.leadership.confirm(vote, membership.membership(), left).await {
             Ok(()) => Ok(index),
             Err(Unconfirmed::Deposed) => Err(ForwardError::NotLeader { leader: None }),
-            Err(Unconfirmed::TooFew { confirmed }) => Err(ForwardError::Unavailable(format!(
-                "no majority confirms that node {} leads: only {confirmed:?} answered",
-                transport.node_id()
-            ))),
+            Err(Unconfirmed::TooFew { confirmed }) => Err(too_few(transport.node_id(), confirmed)),
         }
     }
 
@@ -208,11 +205,7 @@ impl ReadIndex {
                 Err(ForwardError::NotLeader { leader: forward.leader_id.zip(addr) })
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing)))) => {
-                Err(ForwardError::Unavailable(format!(
-                    "no majority confirms that node {} leads: only {:?} answered",
-                    self.inner.transport.node_id(),
-                    missing.got
-                )))
+                Err(too_few(self.inner.transport.node_id(), missing.got))
             }
             Ok(Err(RaftError::Fatal(fatal))) => Err(ForwardError::Unavailable(fatal.to_string())),
             Err(_) => Err(ForwardError::Unavailable(format!(
@@ -312,6 +305,17 @@ fn lately(heartbeat_interval: Duration) -> Duration {
     LATELY.max(LATE_HEARTBEATS * heartbeat_interval)
 }
 
+/// The refusal of a `leader` that only these nodes have `answered`.
+fn too_few(leader: NodeId, answered: impl IntoIterator<Item = NodeId>) -> ForwardError {
+    let others: Vec<_> = answered.into_iter().filter(|id| *id != leader).map(|id| id.to_string()).collect();
+    let told = match others.as_slice() {
+        [] => "no other node answered".to_owned(),
+        [one] => format!("only node {one} answered"),
+        [first @ .., last] => format!("only nodes {} and {last} answered", first.join(", ")),
+    };
+    ForwardError::Unavailable(format!("no majority confirms that node {leader} leads: {told}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -322,5 +326,20 @@ mod tests {
             assert!(lately(heartbeat) >= 2 * heartbeat, "{heartbeat:?}");
         }
         assert_eq!(lately(Duration::from_millis(100)), LATELY);
+    }
+
+    #[test]
+    fn the_nodes_that_answered_are_named_in_words() {
+        for (answered, words) in [
+            (&[1][..], "leads: no other node answered"),
+            (&[1, 2], "leads: only node 2 answered"),
+            (&[1, 2, 4, 7], "leads: only nodes 2, 4 and 7 answered"),
+        ] {
+            let refusal = too_few(1, answered.iter().copied());
+            assert!(
+                matches!(&refusal, ForwardError::Unavailable(told) if told.ends_with(words)),
+                "{refusal:?}"
+            );
+        }
     }
 }
