@@ -95,6 +95,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     let token = operator_token()?;
     data.write_operator_token(&token)?;
     service.trust_operator(token);
+    service.keep_timeline();
     connections.keep_by(&service, service.gate.refusals.clone());
 
     let origins = Arc::new(origins(config));

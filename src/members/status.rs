@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -129,14 +130,24 @@ impl RaisedAlarm {
 impl Members {
     /// Asks another member for its status, and remembers where clients reach it.
     pub(crate) async fn status_of(&self, id: NodeId, addr: &str) -> Result<Status, String> {
-        let (transport, nothing) = (&self.node.transport, serde_json::json!({}));
-        let asking = transport.ask(Purpose::Forward, id, addr, "/peer-status", &nothing, STATUS_TIMEOUT);
+        self.ask_status(id, addr, &serde_json::json!({})).await.map(|(status, _)| status)
+    }
+
+    /// The same with a `question` for more; gives the whole answer too.
+    pub(crate) async fn ask_status(
+        &self,
+        id: NodeId,
+        addr: &str,
+        question: &(impl Serialize + Sync),
+    ) -> Result<(Status, Bytes), String> {
+        let transport = &self.node.transport;
+        let asking = transport.ask(Purpose::Forward, id, addr, "/peer-status", question, STATUS_TIMEOUT);
         let answer = asking.await.map_err(|error| match error.code() {
             Some(Refusal::DAMAGED_LOG) => error.reason(),
             Some(_) | None => error.to_string(),
         })?;
         let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         self.client_addrs.remember(status.node_id, &status.addr, &status.http_addr, status.grpc_addr.clone());
-        Ok(status)
+        Ok((status, answer))
     }
 }

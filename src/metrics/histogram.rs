@@ -54,6 +54,28 @@ impl Buckets {
         Duration::from_micros(self.micros)
     }
 
+    /// The times that were counted after `earlier` was read.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let mut before = earlier.counts.iter();
+        let counts = self.counts.map(|count| count.saturating_sub(*before.next().unwrap_or(&0)));
+        Self { counts, micros: self.micros.saturating_sub(earlier.micros) }
+    }
+
+    /// Estimates the microseconds that `percent` of the times took at most; `None` if there are none.
+    pub fn percentile_us(&self, percent: u64) -> Option<u64> {
+        // In hundredths of a time, so that nothing is rounded before the end.
+        let mut wanted = Some(self.count() * percent).filter(|wanted| *wanted > 0)?;
+        let mut from = 0;
+        for (count, to) in self.counts.iter().zip(BOUNDS) {
+            if wanted <= 100 * count {
+                return Some(from + (to - from).saturating_mul(wanted) / (100 * count));
+            }
+            (wanted, from) = (wanted - 100 * count, to);
+        }
+        Some(from)
+    }
+
     /// Each bucket's upper bound in seconds, and how many times it alone holds.
     pub(super) fn in_seconds(&self) -> [(f64, u64); BOUNDS.len() + 1] {
         let mut bounds = BOUNDS.iter().map(|micros| *micros as f64 / 1e6);
@@ -64,6 +86,22 @@ impl Buckets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn percentiles_are_of_the_times_since_an_earlier_reading() {
+        let histogram = Histogram::default();
+        histogram.observe(Duration::from_secs(60));
+        let earlier = histogram.read();
+        assert_eq!(
+            (earlier.percentile_us(50), earlier.since(&earlier).percentile_us(50)),
+            (Some(10_000_000), None)
+        );
+        for micros in [200, 200, 200, 700] {
+            histogram.observe(Duration::from_micros(micros));
+        }
+        let later = histogram.read().since(&earlier);
+        assert_eq!([50, 99].map(|percent| later.percentile_us(percent)), [Some(200), Some(980)]);
+    }
 
     #[test]
     fn a_time_on_a_bound_counts_in_the_bucket_of_that_bound() {

@@ -13,7 +13,9 @@ use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, text_or_base64};
 use super::paced::{self, CountedJson};
+use super::query::CONSISTENCY;
 use crate::error::Error;
+use crate::service::Consistency;
 
 /// A lease to grant.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -74,6 +76,13 @@ pub(super) struct KeyAnswer<'a> {
     key_base64: Option<InBase64<'a>>,
 }
 
+impl<'a> KeyAnswer<'a> {
+    pub(super) fn of(key: &'a [u8]) -> Self {
+        let (key, key_base64) = text_or_base64(key);
+        Self { key, key_base64 }
+    }
+}
+
 /// A lease that has ended.
 #[derive(Serialize, ToSchema)]
 pub(super) struct RevokedAnswer {
@@ -113,15 +122,16 @@ pub(super) async fn grant(mut call: Call) -> Result<HttpResponse, Failure> {
     get,
     path = "/v1/leases",
     tag = "leases",
+    params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
     responses(
         (status = 200, description = "the leases", body = LeasesAnswer),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
     )
 )]
 pub(super) async fn list(call: Call) -> Result<HttpResponse, Failure> {
-    call.query(&[])?;
+    let consistency = call.query(&[CONSISTENCY])?.consistency(Consistency::Linearizable)?;
     let permit = call.admit().await?;
-    let (revision, leases) = call.caller().leases().await?;
+    let (revision, leases) = call.caller().leases(consistency).await?;
     let source = paced::Source { bytes: size_of_val(leases.as_slice()), counted: 0 };
     let answer = LeasesAnswer { revision, leases };
     let write = move |json: &mut CountedJson| json.write_all_of(&answer);
@@ -136,6 +146,7 @@ pub(super) async fn list(call: Call) -> Result<HttpResponse, Failure> {
     params(
         ("id" = i64, Path, description = "the lease"),
         ("keys" = Option<bool>, Query, description = "answer the keys that are attached to it"),
+        ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
     ),
     responses(
         (status = 200, description = "what is known of it", body = LeaseAnswer, content_type = "application/json"),
@@ -144,19 +155,17 @@ pub(super) async fn list(call: Call) -> Result<HttpResponse, Failure> {
     )
 )]
 pub(super) async fn get(call: Call) -> Result<HttpResponse, Failure> {
-    let with_keys = call.query(&["keys"])?.flag("keys")?;
+    let query = call.query(&["keys", CONSISTENCY])?;
+    let (with_keys, consistency) = (query.flag("keys")?, query.consistency(Consistency::Linearizable)?);
     let id = call.path_number("id")?;
     let permit = call.admit().await?;
-    let known = call.caller().lease_time_to_live(id, with_keys).await?;
+    let known = call.caller().lease_time_to_live(id, with_keys, consistency).await?;
     if known.granted_ttl == 0 {
         return Err(Error::LeaseNotFound { id }.into());
     }
     let source = paced::Source { bytes: known.keys.iter().map(Bytes::len).sum(), counted: 0 };
     let write = move |json: &mut CountedJson| {
-        let keys = known.keys.iter().map(|key| {
-            let (key, key_base64) = text_or_base64(key);
-            KeyAnswer { key, key_base64 }
-        });
+        let keys = known.keys.iter().map(|key| KeyAnswer::of(key));
         json.write_all_of(&LeaseAnswer {
             revision: known.revision,
             id: known.id,

@@ -1,4 +1,5 @@
-//! `/v1/load`: the keys that clients read and write, by prefix and minute.
+//! `/v1/load`: the keys that clients read and write, by prefix and minute. `/v1/timeline`: the
+//! cluster's rates and latencies over the same hour.
 
 use actix_web::HttpResponse;
 use serde::Serialize;
@@ -7,7 +8,7 @@ use utoipa::ToSchema;
 use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, text_or_base64};
-use crate::service::PrefixLoad;
+use crate::service::{PrefixLoad, STEP_MS, TimelineStep};
 
 /// The reads and writes of keys with a prefix, of which few of many are counted.
 #[derive(Serialize, ToSchema)]
@@ -65,4 +66,35 @@ pub(super) async fn load(call: Call) -> Result<HttpResponse, Failure> {
     let prefixes = load.prefixes.iter().map(LoadItem::of).collect();
     let node_id = call.caller().node_id();
     Ok(HttpResponse::Ok().json(LoadAnswer { node_id, seconds: load.seconds, prefixes }))
+}
+
+/// The cluster's last hour.
+#[derive(Serialize, ToSchema)]
+pub(super) struct TimelineAnswer {
+    /// The time on the node's clock, in milliseconds of Unix time.
+    now_ms: u64,
+    /// The length of a step, in milliseconds.
+    step_ms: u64,
+    /// The steps of which any node has figures, in order.
+    steps: Vec<TimelineStep>,
+}
+
+/// The last hour.
+///
+/// Rates, latencies and the nodes that were ready, for the whole cluster. Every node keeps those of all
+/// members, and answers without a majority too.
+#[utoipa::path(
+    get,
+    path = "/v1/timeline",
+    tag = "status",
+    responses(
+        (status = 200, description = "the steps", body = TimelineAnswer),
+        (status = "default", description = "refused or failed", body = ErrorAnswer),
+    )
+)]
+pub(super) async fn timeline(call: Call) -> Result<HttpResponse, Failure> {
+    call.query(&[])?;
+    let _permit = call.admit().await?;
+    let (steps, now_ms) = call.caller().timeline().await?;
+    Ok(HttpResponse::Ok().json(TimelineAnswer { now_ms, step_ms: STEP_MS, steps }))
 }

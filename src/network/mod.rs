@@ -37,6 +37,7 @@ mod api;
 mod backup;
 mod batch;
 mod call;
+mod changes;
 mod compaction;
 mod connection;
 mod console;

@@ -11,8 +11,8 @@ use utoipa::{Modify, OpenApi};
 use super::call::Call;
 use super::error::Failure;
 use super::{
-    access, alarms, api, backup, batch, compaction, console, history, kv, leases, load, management, quotas,
-    status, txn, watch,
+    access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
+    quotas, status, txn, watch,
 };
 use crate::error::Error;
 
@@ -24,7 +24,7 @@ const PAGE: &str = "/docs/";
     info(title = "Kvorum", description = "A strongly consistent, replicated key-value store."),
     paths(
         api::write, api::read, api::read_all,
-        kv::put, kv::get, kv::delete, kv::list, history::history, history::moment,
+        kv::put, kv::get, kv::delete, kv::list, history::history, history::moment, changes::changes,
         compaction::compact, compaction::bump_revision,
         txn::txn, batch::batch, watch::watch,
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
@@ -32,10 +32,11 @@ const PAGE: &str = "/docs/";
         management::members, management::add_member, management::promote, management::remove_member,
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,
-        access::can, alarms::list, alarms::disarm,
+        access::can, access::rules, alarms::list, alarms::disarm,
         quotas::list, quotas::get, quotas::set, quotas::remove,
         status::health, status::ready, status::version, status::status, status::metrics, load::load,
         status::metrics_text,
+        load::timeline,
         document, to_page, page, console::from_top, console::to_page, console::file,
     ),
     components(schemas(kv::CountAnswer, watch::ProgressMessage)),

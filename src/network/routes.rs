@@ -21,8 +21,8 @@ use super::call::{Call, OpenCall};
 use super::error::Failure;
 use super::traffic::{GONE, HttpTraffic, outcome_of};
 use super::{
-    access, alarms, api, backup, batch, compaction, console, history, kv, leases, load, management, openapi,
-    quotas, status, txn, watch,
+    access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
+    openapi, quotas, status, txn, watch,
 };
 use crate::edge::visits::{Front, Visit, Visits};
 
@@ -85,6 +85,7 @@ impl Table {
         table.on(Method::POST, "/v1/leases", leases::grant);
         table.on(Method::GET, "/v1/leases", leases::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
+        table.on(Method::GET, "/v1/changes", changes::changes);
         table.on(Method::GET, "/v1/moments", history::moment);
         table.on(Method::POST, "/v1/compact", compaction::compact);
         table.on(Method::POST, "/v1/bump-revision", compaction::bump_revision);
@@ -97,6 +98,7 @@ impl Table {
         table.on_tail(Method::GET, "/docs/{file}", openapi::page);
         table.on(Method::GET, "/v1/status", status::status);
         table.on(Method::GET, "/v1/load", load::load);
+        table.on(Method::GET, "/v1/timeline", load::timeline);
         table.on(Method::POST, "/init", management::init);
         table.on(Method::POST, "/add-learner", management::add_learner);
         table.on(Method::POST, "/change-membership", management::change_membership);
@@ -107,6 +109,7 @@ impl Table {
         table.on(Method::GET, "/v1/backup", backup::backup);
         table.on(Method::GET, "/v1/backup/status", backup::archive_status);
         table.on(Method::GET, "/v1/auth/can", access::can);
+        table.on(Method::GET, "/v1/auth/rules", access::rules);
         table.on(Method::GET, "/v1/alarms", alarms::list);
         table.on(Method::DELETE, "/v1/alarms", alarms::disarm);
         table.on(Method::GET, "/v1/quotas", quotas::list);

@@ -24,6 +24,7 @@ mod passwords;
 mod prefix_load;
 mod signed_tokens;
 mod stats;
+mod timeline;
 
 use std::sync::Arc;
 
@@ -51,6 +52,7 @@ pub use crate::upkeep::snapshots::SnapshotInfo;
 use crate::watch::{WatchHub, WatchOptions};
 pub use caller::history::{KeyHistory, NotedMoment};
 pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
+pub use caller::users::SeenRules;
 pub use caller::watches::{NotWatched, Watches};
 pub use caller::{BackupPlace, Caller};
 pub use credentials::Credentials;
@@ -59,6 +61,7 @@ pub use openings::Reach;
 pub use prefix_load::{LoadByPrefix, PrefixLoad};
 pub use signed_tokens::SignedTokens;
 pub use status::{ClusterStatus, Identity, MemberStatus, StateHash};
+pub use timeline::{STEP_MS, StepFigures, TimelineStep};
 
 /// The node's service: the parts that do the work, and what it takes to let callers in.
 pub struct Service {

@@ -110,7 +110,6 @@ impl Service {
             _ => (Encoding::Json, JSON, JSON_STREAM),
         };
         match path {
-            "/peer-status" => return self.json(&self.status()),
             "/append" if is_stream => {
                 let exchange = inbound.exchange(call.header(HEADER_FROM));
                 let pieces = call.pieces(Duration::MAX, Arc::clone(&exchange));
@@ -140,6 +139,8 @@ impl Service {
                 inbound.exchange(call.header(HEADER_FROM)).sent(body.len());
                 return Ok((FORWARD, PeerAnswer::Held(body, counted)));
             }
+            // Any body asks for the status.
+            "/peer-status" => return self.json(&self.status_for_peer(&parse(&body).unwrap_or_default())),
             "/manage" => return self.json(&self.handle_management(parse(&body)?).await),
             JOIN => {
                 let application = parse(&body)?;

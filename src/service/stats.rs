@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::openings::Reach;
 use super::prefix_load::Heat;
+use super::timeline::Timeline;
 use crate::error::Error;
 use crate::metrics::{Counter, Figures, Histogram};
 
@@ -20,6 +21,8 @@ pub(super) struct Stats {
     pub(super) txns: Counter,
     /// The keys that reads and writes are for.
     pub(super) heat: Heat,
+    /// The last hour of all members.
+    pub(super) timeline: Timeline,
     /// Figures of what lies above the service.
     pub(super) more_figures: OnceLock<MoreFigures>,
     /// Tells the days until a certificate of the node ends.
@@ -72,6 +75,7 @@ impl Stats {
             write_failures: Failures::default(),
             txns: Counter::default(),
             heat: Heat::new(tokio::time::Instant::now()),
+            timeline: Timeline::default(),
             more_figures: OnceLock::new(),
             certificate_days: OnceLock::new(),
             reach: OnceLock::new(),

@@ -20,7 +20,7 @@ use crate::service::{Caller, Consistency};
 /// not exist is told of the lease, unlike one in a transaction.
 async fn put_status(caller: &Caller, error: Error, lease: i64) -> Status {
     if matches!(error, Error::KeyNotFound) && lease != 0 {
-        let known = caller.lease_time_to_live(lease, false).await;
+        let known = caller.lease_time_to_live(lease, false, Consistency::Linearizable).await;
         if known.is_ok_and(|lease| lease.ttl < 0) {
             return status::of(&Error::LeaseNotFound { id: lease });
         }

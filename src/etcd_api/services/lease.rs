@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::context::{Reply, Services};
 use super::{Context, counted, leader};
 use crate::etcd_api::interceptor::demands_leader;
-use crate::service::{Caller, LeaseRenewed};
+use crate::service::{Caller, Consistency, LeaseRenewed};
 
 /// Keep-alives of one stream that are carried out together at most.
 const RENEWALS_TOGETHER: usize = 1_024;
@@ -64,7 +64,7 @@ impl Lease for Services {
     ) -> Reply<pb::LeaseTimeToLiveResponse> {
         let caller = self.context.caller(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let known = caller.lease_time_to_live(id, keys).await?;
+        let known = caller.lease_time_to_live(id, keys, Consistency::Linearizable).await?;
         let answer = pb::LeaseTimeToLiveResponse {
             header: Some(self.context.header(known.revision)),
             id,
@@ -76,7 +76,7 @@ impl Lease for Services {
     }
 
     async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Reply<pb::LeaseLeasesResponse> {
-        let (revision, ids) = self.context.caller(&request).leases().await?;
+        let (revision, ids) = self.context.caller(&request).leases(Consistency::Linearizable).await?;
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(self.context.header(revision)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id }).collect(),

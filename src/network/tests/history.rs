@@ -1,4 +1,4 @@
-//! `GET /v1/history/{key}` and `GET /v1/moments`.
+//! `GET /v1/history/{key}`, `GET /v1/changes` and `GET /v1/moments`.
 
 use serde_json::{Value, json};
 
@@ -68,5 +68,34 @@ fn times_lead_to_revisions_and_back_once_they_are_noted() {
     assert_eq!(versions["versions"][0]["time_ms"], time_ms);
     for query in ["", "at=1&revision=1", "at=soon"] {
         t.call("GET", &format!("/v1/moments?{query}"), "").error(400, "invalid_request");
+    }
+}
+
+#[test]
+fn changes_are_listed_by_whole_revisions_from_the_newest_one_back() {
+    let t = Fixture::new();
+    for key in ["a/x/1", "a/x/2", "a/y", "b"] {
+        t.put(key.as_bytes(), b"v");
+    }
+    t.call("POST", "/v1/txn", r#"{"then":[{"delete":{"prefix":"a/"}},{"put":{"key":"c","value":""}}]}"#);
+    t.call("DELETE", "/v1/kv/b", "");
+    let page = |query: &str| {
+        let answer = t.call("GET", &format!("/v1/changes?{query}"), "").json();
+        let told = |one: &Value| json!([one["revision"], one["count"], one["prefix"], one["keys"]]);
+        json!([answer["changes"].as_array().unwrap().iter().map(told).collect::<Vec<_>>(), answer["next"]])
+    };
+    let (b, y) = (json!([7, 1, "b", [{"key": "b"}]]), json!({"key": "a/y"}));
+    assert_eq!(page("only=delete&names=1"), json!([[b, [6, 3, "a/", [y]]], null]));
+    assert_eq!(page("limit=1"), json!([[b], 7]));
+    assert_eq!(page("limit=1&before=7&names=1"), json!([[[6, 4, "", [{"key": "c"}]]], 6]));
+    assert_eq!(page("prefix=a/y&after=3&before=6"), json!([[[4, 1, "a/y", [y]]], null]));
+    for query in ["after=7", "after=9223372036854775807", "after=5&before=2"] {
+        assert_eq!(page(query), json!([[], null]), "{query}");
+    }
+    // The keys as they were before the compacted revision are gone, so its deletions can't be undone.
+    t.call("POST", "/v1/compact", r#"{"revision":6}"#);
+    assert_eq!(page(""), json!([[b], null]));
+    for query in ["only=put", "limit=0", "limit=1001", "names=1001"] {
+        t.call("GET", &format!("/v1/changes?{query}"), "").error(400, "invalid_request");
     }
 }

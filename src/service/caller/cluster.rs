@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use super::Caller;
 use crate::NodeId;
 use crate::access::{Author, Request};
+use crate::backups::revision_times::unix_ms;
 use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
@@ -19,6 +20,7 @@ use crate::members::status::Status;
 use crate::service::metrics::Sight;
 use crate::service::prefix_load::LoadByPrefix;
 use crate::service::status::{ClusterStatus, StateHash};
+use crate::service::timeline::TimelineStep;
 use crate::upkeep::snapshots::SnapshotInfo;
 
 /// The most members that may be awaited: the leader calls each of them.
@@ -182,6 +184,17 @@ impl Caller {
             rules.judge_reading(&author, &keys).is_none()
         });
         Ok(LoadByPrefix { seconds, prefixes })
+    }
+
+    /// The cluster's last hour, as far as that node has it, and the time on its clock in milliseconds of Unix
+    /// time.
+    ///
+    /// # Errors
+    /// When it is not allowed to look at the cluster.
+    pub async fn timeline(&self) -> Result<(Vec<TimelineStep>, u64), Error> {
+        self.ask(Request::Look).await?;
+        let now_ms = unix_ms();
+        Ok((self.service.stats.timeline.read(now_ms), now_ms))
     }
 
     /// The hash of that node's state at `revision`, or now if that is zero.

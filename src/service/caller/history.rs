@@ -4,11 +4,15 @@
 //! revision, by its own clock. A node that was down or cut off for a while notes late, so whoever needs
 //! the revision of a time asks all members, and takes the latest.
 
+use bytes::Bytes;
+
 use super::Caller;
 use crate::access::Request;
+use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::mvcc::{Versions, VersionsQuery};
+use crate::keyspace::KeyRange;
+use crate::mvcc::{Meter, Recap, RecapQuery, Store, Versions, VersionsQuery};
 use crate::store::refounding::began_empty;
 
 /// Versions of a key, and when they were made.
@@ -47,6 +51,34 @@ impl Caller {
         let moments = &self.service.backups.moments;
         let times_ms = versions.items.iter().map(|version| moments.time_of(version.revision)).collect();
         Ok(KeyHistory { versions, times_ms })
+    }
+
+    /// Tells which of the keys that the caller may read were changed lately, and for each revision when this
+    /// node had it first, in milliseconds of Unix time.
+    ///
+    /// # Errors
+    /// For strangers, and when no leader confirms in time.
+    pub async fn recap(
+        &self,
+        mut query: RecapQuery,
+        consistency: Consistency,
+    ) -> Result<(Recap, Vec<Option<u64>>), Error> {
+        self.look(Request::Look, consistency, self.deadline()).await?;
+        let node = &self.service.node;
+        // Before the rules are read: nothing is told that was written after a right was taken away.
+        query.before = Some(query.before.unwrap_or(i64::MAX).min(node.revision() + 1));
+        let author = self.ask(Request::Look).await?;
+        let _place = self.enter(CallKind::Ranges, &author)?;
+        node.refuse_if_corrupt()?;
+        let rules = node.store.rules_now();
+        let read = move |store: &Store, meter: &Meter<'_>| {
+            let may_read = |key: &Bytes| rules.judge_reading(&author, &KeyRange::One(key.clone())).is_none();
+            store.recap(&query, may_read, meter)
+        };
+        let page = node.scan(self.holder(), self.deadline(), read).await?;
+        let moments = &self.service.backups.moments;
+        let times_ms = page.items.iter().map(|item| moments.time_of(item.revision)).collect();
+        Ok((page, times_ms))
     }
 
     /// The last revision that this node had by `time_ms`, in milliseconds of Unix time; none if its notes

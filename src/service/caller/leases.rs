@@ -178,10 +178,15 @@ impl Caller {
     /// # Errors
     /// [`Error::AnswerTooLarge`] for more keys than an answer may hold, and when
     /// no leader confirms in time.
-    pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseStatus, Error> {
+    pub async fn lease_time_to_live(
+        &self,
+        id: i64,
+        keys: bool,
+        consistency: Consistency,
+    ) -> Result<LeaseStatus, Error> {
         let deadline = self.after_password(self.deadline()).await?;
         let request = if keys { Request::LeaseKeys(id) } else { Request::Look };
-        self.look(request, Consistency::Linearizable, deadline).await?;
+        self.look(request, consistency, deadline).await?;
         let service = &self.service;
         let known = service.node.store.leases().remaining(id, StdInstant::now());
         let revision = service.node.revision();
@@ -209,8 +214,8 @@ impl Caller {
     /// # Errors
     /// [`AccessRefusal::Denied`] unless the caller may read all keys of all of them, and when no leader
     /// confirms in time.
-    pub async fn leases(&self) -> Result<(i64, Vec<i64>), Error> {
-        self.look(Request::Look, Consistency::Linearizable, self.deadline()).await?;
+    pub async fn leases(&self, consistency: Consistency) -> Result<(i64, Vec<i64>), Error> {
+        self.look(Request::Look, consistency, self.deadline()).await?;
         let author = self.ask(Request::Look).await?;
         let node = &self.service.node;
         let (rules, ids) = (node.store.rules_now(), node.store.leases().ids());

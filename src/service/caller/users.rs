@@ -3,13 +3,37 @@
 use std::sync::Arc;
 
 use super::Caller;
-use crate::access::{AccessChange, Author, Request, Right, Rules};
+use crate::access::{AccessChange, Author, ROOT, Request, Right, Rules};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 
+/// The users and roles, and how much of them a caller may see.
+#[derive(Debug)]
+pub struct SeenRules {
+    /// All of them.
+    pub rules: Arc<Rules>,
+    /// The one user that the caller may see, with its roles; `None` if it may see everybody.
+    pub only: Option<String>,
+}
+
 impl Caller {
+    /// The rules, for a look at as much of them as the caller may see.
+    ///
+    /// # Errors
+    /// For strangers, and when no leader confirms in time.
+    pub async fn seen_rules(&self, consistency: Consistency) -> Result<SeenRules, Error> {
+        self.look(Request::Look, consistency, self.deadline()).await?;
+        // Before the caller is judged, which is by these or by later ones.
+        let rules = self.service.node.store.rules_now();
+        let only = match self.ask(Request::Look).await? {
+            Author::User { name, at: _ } if !rules.user(&name)?.roles.contains(ROOT) => Some(name),
+            Author::User { .. } | Author::Operator | Author::Anyone => None,
+        };
+        Ok(SeenRules { rules, only })
+    }
+
     /// The rules, which have every change that was acknowledged before the call.
     ///
     /// # Errors
@@ -67,8 +91,10 @@ impl Caller {
         name: &str,
         right: Right,
         keys: &KeyRange,
+        consistency: Consistency,
     ) -> Result<(Vec<String>, bool), Error> {
-        let rules = self.rules_for(Request::User(name)).await?;
+        self.look(Request::User(name), consistency, self.deadline()).await?;
+        let rules = self.service.node.store.rules_now();
         Ok((rules.roles_behind(name, right, keys)?, rules.user(name)?.has_password()))
     }
 

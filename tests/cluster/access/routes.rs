@@ -21,12 +21,15 @@ const OPEN: [&str; 8] = [
 ];
 
 /// The calls that each user may make, whatever its rights.
-const KNOWN: [&str; 13] = [
+const KNOWN: [&str; 16] = [
     "GET /openapi.json",
     "GET /docs",
     "GET /docs/{file}",
     "GET /v1/status",
     "GET /v1/load",
+    "GET /v1/timeline",
+    "GET /v1/changes",
+    "GET /v1/auth/rules",
     "GET /v1/members",
     "GET /v1/alarms",
     "GET /v1/quotas",
