@@ -10,6 +10,8 @@ const TAB = 'sessionStorage';
 const [WAIT, SILENCE, RETURN] = [12_000, 40_000, 10_000];
 // A login may take LOGIN, for it stands in line when everybody logs in at once.
 const LOGIN = 90_000;
+// OWN are the reads that a node can answer from its own data. While it does, a majority is looked for every MAJORITY.
+const [OWN, MAJORITY] = [/^\/v1\/(kv|txn|history|changes|leases|auth)\b/, 3_000];
 
 // session is what all screens share.
 export const session = {
@@ -23,6 +25,8 @@ export const session = {
   roams: null,
   // Whether the last call found no node.
   isLost: false,
+  // Whether no majority answers, so that reads are of the node's own data.
+  isStale: false,
   token: kept('token', TAB),
   user: kept('user', TAB),
   // Whether changes are let through, and whether they can be.
@@ -33,7 +37,8 @@ export const session = {
   declined: false,
 };
 
-// changes has the event `node` when another one is called or none answers, and else `session`.
+// changes has the event `node` when another one is called or none answers, `fresh` when a majority is back, and else
+// `session`.
 export const changes = new EventTarget();
 
 // alter changes the session, and tells so.
@@ -42,20 +47,27 @@ export function alter(event, given) {
   changes.dispatchEvent(new Event(event));
 }
 
-// become keeps a login, or forgets it.
+const isPassword = (token) => token.startsWith('Basic ');
+
+// become keeps a login, or forgets it. A password is never stored.
 export function become(user = '', token = '') {
   keep('user', user, TAB);
-  keep('token', token, TAB);
+  keep('token', isPassword(token) ? '' : token, TAB);
   alter('session', { user, token, declined: false });
 }
 
 // logIn logs in, or takes `password` for a token if there is no name. It gives the error, if any.
 export async function logIn(name, password) {
   if (!name) return become('', password);
-  const { ok, data, error } = await call('POST', '/v3/auth/authenticate',
+  const { ok, status, data, error } = await call('POST', '/v3/auth/authenticate',
     { body: { name, password }, reads: true, quiet: true, wait: LOGIN });
   if (ok) return become(name, data.token);
-  return error.code === '3' ? refusal('wrong_password').error : error;
+  if (status !== 503) return error.code === '3' ? refusal('wrong_password').error : error;
+  // A token needs a majority, but each node can check a password by itself. It can't be sure that one is wrong.
+  const token = `Basic ${btoa(keyOf(nameOf(`${name}:${password}`)))}`;
+  const own = await get('/v1/status', { headers: { Authorization: token }, quiet: true, wait: LOGIN });
+  if (own.ok) return become(name, token);
+  return own.status === 503 ? refusal('unconfirmed').error : own.error;
 }
 
 const refusal = (code) => ({ ok: false, status: 0, data: null, error: { code, message: t(`error.${code}`), details: {} } });
@@ -82,7 +94,7 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
     try {
       const response = await fetch(way + path, {
         method, body, cache: 'no-store', signal: AbortSignal.any(ends),
-        headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers,
+        headers: token ? { Authorization: isPassword(token) ? token : `Bearer ${token}`, ...headers } : headers,
       });
       if (response.status === 503 && ways.size > 1) {
         refused ??= { response, token };
@@ -105,6 +117,15 @@ async function comeHome() {
   lookedHome = Date.now();
   const { response } = await reach('GET', '/ready', { at: session.home, wait: 3_000 }, true);
   if (response?.ok) alter('node', { at: session.home });
+}
+
+// goStale has reads be of the node's own data, until any node is ready.
+async function goStale() {
+  if (session.isStale) return;
+  alter('node', { isStale: true });
+  do await sleep(MAJORITY); while (!(await get('/ready')).ok);
+  alter('node', { isStale: false });
+  alter('fresh');
 }
 
 let asking = null;
@@ -133,8 +154,11 @@ export async function call(method, path, options = {}) {
   const headers = { 'X-Requested-With': 'console', ...once, ...options.headers };
   const body = options.body?.constructor === Object ? JSON.stringify(options.body) : options.body;
   comeHome();
+  const mayBeOwn = reads && OWN.test(path);
   for (;;) {
-    const { response, token, code } = await reach(method, path, { ...options, headers, body }, reads || once);
+    const isOwn = mayBeOwn && session.isStale;
+    const target = isOwn ? `${path}${path.includes('?') ? '&' : '?'}consistency=local` : path;
+    const { response, token, code } = await reach(method, target, { ...options, headers, body }, reads || once);
     if (!response) return refusal(code);
     const { ok, status } = response;
     let data = null;
@@ -149,23 +173,33 @@ export async function call(method, path, options = {}) {
       if (ok) return refusal(signal?.aborted ? 'canceled' : reads ? 'unreachable' : 'lost');
     }
     if (ok) {
-      if (path === '/v1/members') learn(data.members);
+      if (path === '/v1/members') learn(data);
       return { ok, status, data, error: null, headers: response.headers };
     }
     // Calls of etcd have the message beside the error, and a number for a code.
     const told = data?.error?.code ? data.error
       : { code: `${data?.code ?? status}`, message: data?.message?.replace('etcdserver: ', '') };
     const error = { details: {}, ...told, message: told.message ?? `HTTP ${status}` };
-    if (status === 401 && !quiet && (await isKnownNow(error, token, !reads))) continue;
+    if (status === 503 && mayBeOwn && !isOwn) {
+      goStale();
+      continue;
+    }
+    // These need no majority, unless the node has to ask it about a token that it does not know.
+    const isStranger = status === 401 || (status === 503 && token && (isOwn || path === '/v1/members'));
+    if (isStranger && !quiet && (await isKnownNow(error, token, !reads))) continue;
     return { ok, status, data: null, error, headers: response.headers };
   }
 }
 
 export const get = (path, options) => call('GET', path, options);
 
-// originOf is where clients reach a member, which may have another address for its peers.
-function originOf({ addr, status }) {
-  const parts = [addr, status?.http_addr ?? addr].map((one) => one.split(/:(?=\d+$)/));
+// originOf is where clients reach a member, which may have another address for its peers. One that has not told is taken to
+// be set up as `other` is.
+export function originOf({ addr, status }, other) {
+  const portOf = (one) => one.replace(/^.*:/, ':');
+  const isApart = other && portOf(other.addr) !== portOf(other.status.http_addr);
+  const own = status?.http_addr ?? (isApart ? `0.0.0.0${portOf(other.status.http_addr)}` : addr);
+  const parts = [addr, own].map((one) => one.split(/:(?=\d+$)/));
   const [[host, port], [ownHost, ownPort]] = parts;
   const isShared = port === ownPort || ['0.0.0.0', '[::]'].includes(ownHost);
   return `${location.protocol}//${isShared ? host : ownHost}:${ownPort}`;
@@ -175,14 +209,23 @@ function originOf({ addr, status }) {
 export const everywhere = () => [...new Set([session.at,
   ...session.others.filter(({ answers }) => session.roams && answers).map(({ origin }) => origin)])];
 
+// votesOf counts the voters: all, those that answer, and those that make a majority.
+export function votesOf(members) {
+  const voters = members.filter(({ role }) => role === 'voter');
+  return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };
+}
+
 // learn takes note of where else the page can ask, and tries once whether it may.
-async function learn(members) {
+async function learn({ leader_id: leader, members }) {
+  const { up, need } = votesOf(members);
+  if (leader === null && members.length && up < need) goStale();
   session.node ||= (await get('/v1/status', { at: session.home, quiet: true })).data?.node_id;
   if (!session.node) return;
+  if (session.isStale) alter('node');
   const before = session.others;
   session.others = members.filter(({ id }) => id !== session.node).map((member) => {
     const known = !member.status && before.find(({ id }) => id === member.id);
-    return { id: member.id, origin: known ? known.origin : originOf(member), answers: member.reachable };
+    return { id: member.id, origin: known ? known.origin : originOf(member, members.find(({ status }) => status)), answers: member.reachable };
   });
   const other = session.others.find(({ answers }) => answers);
   if (session.roams !== null || !other) return;
@@ -274,6 +317,21 @@ export function nameOf(item) {
 export function behind(start) {
   const rest = start.replace(/\xff+$/, '');
   return rest && rest.slice(0, -1) + String.fromCharCode(rest.charCodeAt(rest.length - 1) + 1);
+}
+
+// rangeOf reads the keys of a right as `{ kind, start, end }`: one `key`, a `prefix`, a `range`, all `from` a key, or `all`.
+export function rangeOf({ key_base64: key, start_base64: first = '', end_base64: last = '' }) {
+  const [start, end] = [atob(key ?? first), atob(last)];
+  const kind = key ? 'key' : end ? (end === behind(start) ? 'prefix' : 'range') : start > '\0' ? 'from' : 'all';
+  return { kind, start, end };
+}
+
+// readable gives the ranges that the user may read, or null if that is everything.
+export async function readable(signal) {
+  const { data } = await get('/v1/auth/rules', { signal });
+  if (!data || data.all) return null;
+  const ranges = Object.values(data.roles).flat().filter(({ right }) => right !== 'write').map(rangeOf);
+  return ranges.some(({ kind }) => kind === 'all') ? null : [...new Map(ranges.map((one) => [JSON.stringify(one), one])).values()];
 }
 
 // shown is a name as people read it, with `\xff` for bytes that are no text. Letters that can't be seen, or turn others

@@ -13,13 +13,15 @@ const part = (id) => document.getElementById(id);
 const main = part('main');
 const load = (name) => import(`./screens/${name}.js`);
 
-// placeOf reads `#/keys/a/b?x=1` as `{ name: 'keys', rest: 'a%2Fb', query }`.
+// placeOf reads `#/keys/a/b?x=1` as `{ name: 'keys', rest: 'a%2Fb', query }`, with the names `prefix`, `start` and `end`
+// if the query has them: read as text, they would lose the bytes that are none.
 function placeOf(hash) {
   const [, name = '', rest = '', query] = /^#\/(\w+)(?:\/([^?]*))?(?:\?(.*))?$/.exec(hash) ?? [];
   return {
     name: Object.hasOwn(PLACES, name) ? name : 'cluster',
     rest: rest.replaceAll('/', '%2F'),
     query: new URLSearchParams(query),
+    ...Object.fromEntries(Array.from(hash.matchAll(/[?&](prefix|start|end)=([^&]*)/g), (found) => found.slice(1))),
   };
 }
 
@@ -97,14 +99,15 @@ function tools() {
     item('board', t('tool.keys'), help));
 }
 
-// notice says that the node which served the page does not answer, for as long as that is so.
+// notice says that the node which served the page does not answer, or has no majority, for as long as that is so.
 function notice() {
-  const { node, others, at, home, isLost } = session;
+  const { node, others, at, home, isLost, isStale } = session;
   const ways = others.map(({ id, origin }) =>
     [' ', h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id }))]);
-  const { id } = others.find(({ origin }) => origin === at) ?? {};
+  const id = at === home ? node : others.find(({ origin }) => origin === at)?.id;
   update(part('notice'), isLost ? badge('bad', t('node.lost', { id: node }), ways)
-    : at !== home && badge('warn', t('node.away', { home: node, id })));
+    : [at !== home && badge('warn', t('node.away', { home: node, id })),
+      isStale && now.name !== 'cluster' && badge('bad', t(id ? 'node.stale' : 'node.alone', { id }))]);
 }
 
 function frame() {
@@ -118,14 +121,14 @@ function frame() {
 // Logins. Changes of the cluster can need its secret while there are no users.
 
 let login = null;
-session.ask = async ({ code, message }) => {
+session.ask = async ({ code }) => {
   const isSecret = code === 'unauthorized';
   const password = { name: 'password', type: 'password', required: true, autocomplete: 'current-password' };
   const fields = isSecret ? field(t('login.secret'), password) : [
     field(t('login.name'), { name: 'name', autocomplete: 'username' }),
     field(t('login.password'), password, t('login.hint')),
   ];
-  login = dialog(t('login.do'), message && h('p', explain({ code, message })),
+  login = dialog(t('login.do'), code && h('p', t(`login.${isSecret ? 'guarded' : code === 'unauthenticated' ? 'needed' : 'over'}`)),
     form(t('login.do'), async (given) => {
       const error = await logIn(given.name, given.password);
       return error ? explain(error) : login.close('yes');
@@ -188,6 +191,8 @@ part('skip').onclick = () => main.focus();
 window.addEventListener('hashchange', show);
 changes.addEventListener('session', tools);
 changes.addEventListener('node', notice);
+// Screens that don't ask again by themselves can be reloaded.
+changes.addEventListener('fresh', () => now.keys.r?.[1]());
 
 // meet has the session learn of the other nodes, which it may be told only after a login.
 const meet = () => session.others.length || get('/v1/members', { quiet: true });

@@ -1,34 +1,26 @@
-// Line charts and a heat map, each of a few paths, and the figures of `/metrics` for them.
+// Line charts and a heat map, each of a few paths, with their scales.
 
-import { button, h, s, time, update } from './dom.js';
+import { button, clock, h, s, time, update } from './dom.js';
 
-// figure reads a figure of a text of /metrics, summed over its labels; null if it is not there.
-export function figure(text, name) {
-  const found = [...text.matchAll(new RegExp(`^${name}(?:\\{.*\\})? (\\S+)$`, 'gm'))];
-  return found.length ? found.reduce((sum, [, value]) => sum + Number(value), 0) : null;
+const MINUTE = 60_000;
+
+// axis names the round minutes between two times, at their places.
+function axis(from, to) {
+  const step = MINUTE * [1, 2, 5, 10, 15].find((minutes) => to - from <= 5 * minutes * MINUTE || minutes === 15);
+  const ticks = [];
+  for (let at = Math.ceil(from / step) * step; at <= to; at += step) {
+    ticks.push(h('small', { style: { left: `${(100 * (at - from)) / (to - from)}%` } }, clock(at)));
+  }
+  return ticks;
 }
 
-// histogram reads the buckets of one: `{ le, count }`, where each counts those below too.
-export const histogram = (text, name) =>
-  Array.from(text.matchAll(new RegExp(`^${name}_bucket\\{le="(.+)"\\} (\\d+)`, 'gm')),
-    ([, le, count]) => ({ le: le === '+Inf' ? Infinity : Number(le), count: Number(count) }));
-
-// since takes an earlier histogram from a later one; null if the node was started in between.
-export function since(later, earlier) {
-  const grown = later.map(({ le, count }, at) => ({ le, count: count - earlier[at]?.count }));
-  return grown.every(({ count }) => count >= 0) ? grown : null;
+// roundUp gives the top of a scale, whose half is a round number too.
+function roundUp(value) {
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * [1, 2, 4, 6, 8, 10].find((digit) => digit * power >= value);
 }
 
-// quantile estimates the time, in seconds, that a share of all took at most; null if there were none.
-export function quantile(share, buckets) {
-  const wanted = share * (buckets.at(-1)?.count ?? 0);
-  if (!wanted) return null;
-  const at = buckets.findIndex(({ count }) => count >= wanted);
-  const [{ le, count }, below] = [buckets[at], buckets[at - 1] ?? { le: 0, count: 0 }];
-  return le === Infinity ? below.le : below.le + ((le - below.le) * (wanted - below.count)) / (count - below.count);
-}
-
-// runs are the parts of a line, between times when nobody looked.
+// runs are the parts of a line, between times without figures.
 function runs(points, at, gap) {
   const found = [];
   let last = -Infinity;
@@ -42,27 +34,27 @@ function runs(points, at, gap) {
 }
 
 // lineChart has one line, or two with `names`; `write` writes a value, `least` is the least value at the top,
-// `span` and `gap` are in milliseconds, and charts with the same list `linked` share their pointer, which arrows
-// move too. It gives `{ node, draw(points, note) }`, with points `{ time, values }`, and a note on their source.
-export function lineChart({ title, names = [''], write, least = 1, span, gap, linked = [] }) {
-  let points = [];
-  let note = '';
+// and charts with the same list `linked` share their pointer, which arrows move too. It gives `{ node, draw(points, given) }`,
+// with points `{ time, values }`. Given are the times `from` and `to`, the `step` of points, a `note` on their source, and
+// `gaps` `{ level, from, to }`, which are shaded.
+export function lineChart({ title, names = [''], write, least = 1, linked = [] }) {
+  let [points, note, from, to] = [[], '', 0, 1];
   let chosen = null;
-  const [area, mark] = [s('path.area'), s('path.mark')];
+  const [area, mark, shades, scale, times] = [s('path.area'), s('path.mark'), s('g'), h('div.scale'), h('div.axis')];
   const lines = names.map((_, at) => s(`path.line-${at}`));
   const values = names.map(() => h('strong'));
   const moment = h('small');
   const plot = h('div.plot', { tabindex: 0, role: 'slider', 'aria-label': title },
-    s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none', 'aria-hidden': true }, area, lines, mark));
+    s('svg', { viewBox: '0 0 600 100', preserveAspectRatio: 'none', 'aria-hidden': true },
+      shades, s('path.grid', { d: 'M0 0H600M0 50H600' }), area, lines, mark), scale);
   const node = h('figure.chart', h('figcaption', title, moment),
-    h('p', names.map((name, at) => h('span', values[at], name && h('small', name)))), plot);
+    h('p', names.map((name, at) => h('span', values[at], name && h('small', name)))), plot, times);
 
-  const start = () => (points.at(-1)?.time ?? 0) - span;
-  const x = (at) => (((at - start()) / span) * 600).toFixed(1);
+  const x = (at) => (((at - from) / (to - from)) * 600).toFixed(1);
 
   function read() {
     const near = (point) => Math.abs(point.time - chosen);
-    const point = chosen === null ? points.at(-1) : points.reduce((best, one) => (near(one) < near(best) ? one : best));
+    const point = chosen === null || !points.length ? points.at(-1) : points.reduce((best, one) => (near(one) < near(best) ? one : best));
     if (!point) return;
     const told = names.map((_, at) => (point.values[at] == null ? '–' : write(point.values[at])));
     values.forEach((value, at) => update(value, told[at]));
@@ -80,21 +72,25 @@ export function lineChart({ title, names = [''], write, least = 1, span, gap, li
   const choose = (when) => linked.forEach((chart) => chart(when));
   plot.onpointermove = ({ clientX }) => {
     const { left, width } = plot.getBoundingClientRect();
-    if (points.length) choose(start() + ((clientX - left) / width) * span);
+    if (points.length) choose(from + ((clientX - left) / width) * (to - from));
   };
   plot.onpointerleave = () => choose(null);
   plot.onblur = plot.onpointerleave;
   plot.onkeydown = (event) => {
     const now = plot.ariaValueNow - 1;
-    const to = { ArrowLeft: now - 1, ArrowRight: now + 1, Home: 0, End: points.length - 1 }[event.key];
-    if (to === undefined) return;
+    const next = { ArrowLeft: now - 1, ArrowRight: now + 1, Home: 0, End: points.length - 1 }[event.key];
+    if (next === undefined) return;
     event.preventDefault();
-    if (points[to]) choose(points[to].time);
+    if (points[next]) choose(points[next].time);
   };
 
-  function draw(given, source) {
-    [points, note] = [given, source];
-    const top = Math.max(least, ...points.flatMap((point) => point.values)) * 1.08;
+  function draw(all, given) {
+    ({ note, from, to } = given);
+    points = all;
+    const [top, gap] = [roundUp(Math.max(least, ...points.flatMap((point) => point.values))), given.step];
+    update(scale, [top, top / 2].map((value) => h('small', write(value))), h('small', 0));
+    update(times, axis(from, to));
+    update(shades, given.gaps.map((one) => s('path', { class: `gap ${one.level}`, d: `M${x(Math.max(from, one.from))} 0V100H${x(one.to)}V0z` })));
     const y = (value) => (100 - (value / top) * 100).toFixed(1);
     const trace = (run, at) => run.map((point) => `${x(point.time)} ${y(point.values[at])}`).join('L');
     // A moment alone would be no line, so each ends with one that goes nowhere.
@@ -111,8 +107,8 @@ export function lineChart({ title, names = [''], write, least = 1, span, gap, li
 export function heatMap({ title, write, pick }) {
   const shades = [0.12, 0.2, 0.3, 0.42, 0.55, 0.7, 0.85, 1].map((opacity) => s('path', { opacity }));
   const field = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);
-  const [names, moment] = [h('ol'), h('small')];
-  const node = h('figure.heat', h('figcaption', title, moment), names, field);
+  const [names, moment, clocks] = [h('ol'), h('small'), h('div.axis')];
+  const node = h('figure.heat', h('figcaption', title, moment), names, field, clocks);
 
   function draw(rows, times) {
     const most = Math.max(1, ...rows.flatMap(({ values }) => values));
@@ -122,6 +118,7 @@ export function heatMap({ title, write, pick }) {
     }));
     shades.forEach((shade, level) => shade.setAttribute('d', cells[level]));
     field.setAttribute('viewBox', `0 0 ${times.length || 1} ${rows.length || 1}`);
+    update(clocks, axis(times[0], times.at(-1) + MINUTE));
     update(names, rows.map(({ key, name, values }) => {
       const sum = values.reduce((all, value) => all + value, 0);
       return h('li', { key }, button([h('span', name), h('small', write(sum))], { title: name, onclick: () => pick(key) }));

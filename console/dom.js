@@ -1,6 +1,7 @@
 // Elements, components and forms of figures. Text enters the page as text nodes alone, for keys and values may try to
 // be markup.
 
+import { keyOf, nameIn, shown } from './api.js';
 import { language, t } from './words.js';
 
 // LIVE are names of which the attribute is only the first value.
@@ -112,6 +113,17 @@ export function time(ms) {
   return formatOf('DateTimeFormat', options).format(ms);
 }
 
+// clock writes the hour and minute of a moment.
+export const clock = (ms) => formatOf('DateTimeFormat', { timeStyle: 'short', hourCycle: 'h23' }).format(ms);
+
+// quoted writes a name as one word of a shell, with its bytes by number if they can't be shown as they are.
+export function quoted(name) {
+  const text = shown(name);
+  if (/^[\w@%+=:,./][\w@%+=:,./-]*$/.test(text)) return text;
+  if (keyOf(encodeURIComponent(text)) === keyOf(name)) return `'${text.replaceAll("'", "'\\''")}'`;
+  return `$'${nameIn(keyOf(name)).replaceAll('%', '\\x')}'`;
+}
+
 // Components. Their looks are in style.css.
 
 // link is the address of a screen, and there of a key by its name.
@@ -141,6 +153,14 @@ export const panel = (title, ...content) =>
 // empty says that there is nothing, why, and what to do.
 export const empty = (title, why, ...actions) =>
   h('div.empty', h('h2', title), why && h('p', why), actions);
+
+// offers lists the ranges that a user may read, as links. `prefixLink` gives that of a prefix.
+export const offers = (ranges, prefixLink) => h('div.offers', h('p', t(ranges.length ? 'own.some' : 'own.none')),
+  h('ul', ranges.map(({ kind, start, end }) => {
+    const [first, last] = [nameIn(start), nameIn(end)];
+    const href = { key: link('keys', first), prefix: prefixLink(first) }[kind];
+    return h('li', h('a.name', { href: href ?? link('keys', '', `start=${first}&end=${last}`) }, shown(first), !href && ` … ${shown(last)}`));
+  })));
 
 // table has `columns` `[title, class]` and `rows` `{ key, cells }`. On a phone each row is a card; roles say then that
 // it is a table all the same.

@@ -1,7 +1,7 @@
 // Values: how they are shown and compared, part by part as they can be large, and written so that nobody's change is
 // lost.
 
-import { call } from './api.js';
+import { bytesOf, call } from './api.js';
 import { button, count, dialog, h } from './dom.js';
 import { add, explain, t } from './words.js';
 
@@ -36,6 +36,12 @@ add('error.', {
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 export const bytesIn = (text) => new TextEncoder().encode(text);
+
+// bytesAt gives the value of an item or a version, or null if the key was not there.
+export function bytesAt({ value, value_base64: base64 } = {}) {
+  if (value !== undefined) return bytesIn(value);
+  return base64 === undefined ? null : bytesOf(base64);
+}
 
 // textIn gives bytes as text, or null if they are none: not UTF-8, or with control characters.
 export function textIn(bytes) {
@@ -161,8 +167,9 @@ const PARTS = {
   * binary(bytes) {
     for (let at = 0; at < bytes.length; at += 16) {
       const row = bytes.subarray(at, at + 16);
-      yield [at.toString(16).padStart(8, '0'), 'i'];
-      yield [`  ${hex(row).padEnd(49)}${String.fromCharCode(...row).replace(/[^ -~]/g, '·')}\n`];
+      yield [at.toString(16).padStart(6, '0'), 'i'];
+      const text = String.fromCharCode(...row).replace(/[^ -~]/g, '·');
+      yield [`  ${[0, 4, 8, 12].map((from) => hex(row.subarray(from, from + 4), '')).join(' ').padEnd(37)}${text}\n`];
     }
   },
 };

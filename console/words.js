@@ -43,9 +43,9 @@ export function t(key, values = {}) {
     one === undefined ? values[name] : values[name] === 1 ? one : many);
 }
 
-// explain gives the words for an error: in English the node's own, in Chinese those of `error.CODE`.
-export const explain = ({ code, message }) => (language === 'zh' && texts.has(`error.${code}`)
-  ? t(`error.${code}`) : message.replace(/^./, (letter) => letter.toUpperCase()));
+// explain gives the words for an error: those of `error.CODE` if this language has any, or else the node's own.
+export const explain = ({ code, message }) => (texts.has(`error.${code}`) && t(`error.${code}`))
+  || message.replace(/^./, (letter) => letter.toUpperCase());
 
 add('place.', {
   cluster: ['Cluster', '集群'],
@@ -62,6 +62,8 @@ add('node.', {
   here: ['Node {id}', '节点 {id}'],
   open: ['Open node {id}', '打开节点 {id}'],
   away: ['Node {home} is not available, so node {id} answers.', '节点 {home} 不可用，由节点 {id} 响应。'],
+  stale: ['Node {id} cannot reach a majority. You are seeing its own copy of the data, which may be out of date.', '节点 {id} 无法联系多数节点。当前显示的是它自己的数据副本，可能已过时。'],
+  alone: ['This node cannot reach a majority. You are seeing its own copy of the data, which may be out of date.', '此节点无法联系多数节点。当前显示的是它自己的数据副本，可能已过时。'],
   lost: ['Node {id} is not responding', '节点 {id} 无响应'],
 });
 add('write.', {
@@ -88,6 +90,13 @@ add('login.', {
   password: ['Password', '密码'],
   hint: ['For a token or the cluster secret, leave the user name empty.', '使用令牌或集群密钥时，用户名请留空。'],
   secret: ['Cluster secret', '集群密钥'],
+  needed: ['Log in to see this cluster.', '请登录以查看此集群。'],
+  over: ['Your session has ended. Please log in again.', '会话已结束，请重新登录。'],
+  guarded: ['This change needs the cluster secret.', '此变更需要集群密钥。'],
+});
+add('own.', {
+  some: ['You may read only these keys:', '您只能读取以下键：'],
+  none: ['You may not read any keys. Ask an administrator for a role.', '您无权读取任何键，请向管理员申请角色。'],
 });
 add('', {
   cancel: ['Cancel', '取消'],
@@ -99,6 +108,8 @@ add('', {
   delete: ['Delete', '删除'],
   search: ['Search', '搜索'],
   reload: ['Reload', '重新加载'],
+  loading: ['Loading…', '加载中…'],
+  all: ['All keys', '所有键'],
   more: ['Show more', '显示更多'],
   key: ['Key', '键'],
   prefix: ['Key prefix', '键前缀'],
@@ -118,9 +129,10 @@ add('error.', {
   unreachable: ['No node is responding', '没有节点响应'],
   read_only: ['Writing is off', '写入已关闭'],
   lost: ['No answer came, and the change may have been made: check first', '未收到响应，变更可能已生效，请先确认'],
-  unauthenticated: ['', '请先登录'],
+  unauthenticated: ['Log in first', '请先登录'],
   wrong_password: ['Wrong user name or password', '用户名或密码错误'],
-  permission_denied: ['', '该用户没有此权限'],
+  unconfirmed: ['Wrong user name or password, as far as this node can tell without a majority', '用户名或密码错误（此节点无法联系多数节点，仅依据自己的数据判断）'],
+  permission_denied: ['You do not have permission to do this', '该用户没有此权限'],
   unavailable: ['', '没有领导者或多数节点'],
   overloaded: ['', '节点负载过高，请稍后重试'],
 });

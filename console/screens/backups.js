@@ -1,8 +1,8 @@
 // The archive: the times that can be restored, where one is picked for the commands, and whether that is proven.
 // Trouble is what it is for `kvorum backup status`.
 
-import { get, poll } from '../api.js';
-import { code, count, field, h, head, icon, input, panel, s, span, time, update } from '../dom.js';
+import { get, nameOf, poll } from '../api.js';
+import { badge, code, count, field, h, head, icon, input, panel, quoted, s, span, time, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 
 const PAUSE = 10_000;
@@ -19,7 +19,8 @@ add('backups.', {
   untested: [' No test restore yet.', '尚未进行恢复测试。'],
   gap: ['Nothing between {from} and {to} can be restored.', '{from} 至 {to} 之间无法恢复。'],
   restore: ['Restore', '恢复'],
-  moment: ['Moment', '时刻'],
+  moment: ['Moment, in your time zone', '时刻（本地时区）'],
+  quiet: ['Nothing has been written since {time}, so the commands name that moment.', '{time} 之后没有写入，因此命令使用该时刻。'],
   whole: ['All data, as a new cluster. Stop this one first.', '恢复全部数据为新集群。请先停止本集群。'],
   part: ['Keys with a prefix, in this cluster. The command asks first.', '恢复本集群中某一前缀的键。命令会先询问。'],
 });
@@ -39,15 +40,20 @@ function troubles({ lag_ms: lag, failure, windows, last_check: test }, now) {
   ].filter(Boolean);
 }
 
-const quoted = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+// localOf writes a moment as the field has it, and zoneOf the time zone of that.
+const localOf = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
+function zoneOf(ms) {
+  const ahead = -new Date(ms).getTimezoneOffset();
+  return (ahead < 0 ? '-' : '+') + new Date(Math.abs(ahead) * MINUTE).toISOString().slice(11, 16);
+}
 
 // commands restore everything, and some keys, of the last day out of the cluster itself.
 function commands({ target, cluster_id: cluster }, ms, prefix, now) {
   const [begin, next] = ['kvorum restore', ' \\\n  '];
-  const from = `--from ${quoted(target)}${next}--cluster ${cluster}`;
-  const at = `--at '${new Date(ms).toISOString().replace('T', ' ').replace(/(\.000)?Z/, '')}'`;
+  const from = `--from ${quoted(nameOf(target))}${next}--cluster ${cluster}`;
+  const at = `--at '${localOf(ms).replace('.000', '')}${zoneOf(ms)}'`;
   return [`${begin} ${from} ${at}${next}--data-dir /var/lib/kvorum`,
-    `${begin} --prefix ${quoted(prefix || 'PREFIX')}${next}${now - ms < DAY ? '' : `${from} `}${at}`];
+    `${begin} --prefix ${quoted(nameOf(prefix || 'PREFIX'))}${next}${now - ms < DAY ? '' : `${from} `}${at}`];
 }
 
 export function show(place, { root, title, signal }) {
@@ -81,10 +87,11 @@ export function show(place, { root, title, signal }) {
     update(gaps, windows.slice(1).map(({ from }, at) =>
       h('p', t('backups.gap', { from: time(windows[at].to.time_ms), to: time(from.time_ms) }))));
     // A date that is being typed stays as it is.
-    const local = new Date(chosen - new Date(chosen).getTimezoneOffset() * MINUTE);
-    if (document.activeElement !== when) when.value = local.toISOString().slice(0, 19);
+    if (document.activeElement !== when) when.value = localOf(chosen).slice(0, 19);
     const [whole, part] = commands(status, Math.min(chosen, status.written), prefix.value, now);
-    update(ready, h('p', t('backups.whole')), code(whole), h('p', t('backups.part')), code(part));
+    const isLater = localOf(status.written).slice(0, 19) < localOf(chosen).slice(0, 19);
+    update(ready, isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
+      h('p', t('backups.whole')), code(whole), h('p', t('backups.part')), code(part));
   }
 
   function pick(ms) {

@@ -1,13 +1,13 @@
 // The cluster at a glance, and for each trouble the command that helps, as docs/emergency.md has it.
 
-import { call, everywhere, get, poll, session } from '../api.js';
-import { figure, histogram, lineChart, quantile, since } from '../chart.js';
+import { call, everywhere, get, originOf, poll, session, votesOf } from '../api.js';
+import { lineChart } from '../chart.js';
 import { badge, button, code, count, h, head, icon, panel, s, size, span, table, time, took, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 
 const PAUSE = 3_000;
-// SPAN is the time that the charts show. Nothing older is kept.
-const SPAN = 600_000;
+// The charts are as wide as the time that has figures, and at LEAST a minute. The last GAPS are told in words.
+const [LEAST, GAPS] = [60_000, 5];
 
 add('head.', {
   ok: ['The cluster is healthy', '集群运行正常'],
@@ -23,9 +23,16 @@ add('lead.', {
   lost: ['As of {time}', '以下为 {time} 时的状态'],
   votes: [' {up} of {all} {all|voter|voters} {up|responds|respond}.', '{all} 个投票节点中 {up} 个有响应。'],
   spare: [' {n} more can fail.', '还可承受 {n} 个节点故障。'],
+  last: ['If one more node fails, the cluster stops.', '再有一个节点故障，集群就会停止。'],
+  each: [' All are needed.', '所有节点缺一不可。'],
 });
 add('chart.', {
-  changes: ['Writes per second', '每秒写入'],
+  title: ['The last hour', '过去一小时'],
+  soon: ['The first figures arrive within a few seconds.', '首批数据将在几秒内出现。'],
+  missing: ['No figures from {n|node|nodes} {ids}', '缺少节点 {ids} 的数据'],
+  unready: ['No node was ready', '没有节点就绪'],
+  slowest: ['slowest node', '最慢的节点'],
+  writes: ['Writes per second', '每秒写入'],
   write: ['Write latency', '写入延迟'],
   reads: ['Reads per second', '每秒读取'],
   log_sync: ['Log sync latency', '日志同步延迟'],
@@ -72,10 +79,10 @@ const START = 'systemctl start kvorum';
 const STATUS = 'kvorum status';
 const ROOM = 'kvorum del --prefix PREFIX\nkvorum compact REVISION';
 
-// votesOf counts the voters: all, those that answer, and those that make a majority.
-function votesOf(members) {
-  const voters = members.filter(({ role }) => role === 'voter');
-  return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };
+// figure reads one of a text of /metrics; null if it is not there.
+function figure(text, name) {
+  const [, value] = new RegExp(`^${name} (\\S+)$`, 'm').exec(text) ?? [];
+  return value === undefined ? null : Number(value);
 }
 
 // troubles finds them in an answer of `/v1/members` and in texts of `/metrics`, the worst first. Their steps are
@@ -87,7 +94,7 @@ function troubles({ leader_id: leader, members }, texts, rate, now) {
   const left = members.find(({ status }) => status);
   if (leader === null && votes.up < votes.need) {
     tell('down', 'majority', votes, START, `# a copy of what is left
-kvorum backup create before.backup --consistency local --endpoints ${left.addr}
+kvorum backup create before.backup --consistency local --endpoints ${new URL(originOf(left)).host}
 # on that machine; this changes nothing yet\nsystemctl stop kvorum\nkvorum recover --data-dir /var/lib/kvorum`);
   } else if (leader === null) {
     tell('down', 'told', { id: left.id, reason: left.status.not_ready_reason ?? t('head.down') }, STATUS);
@@ -112,8 +119,10 @@ kvorum backup create before.backup --consistency local --endpoints ${left.addr}
       if (free < 2 * reserve && !alarms.size) tell('warn', 'disk', { id, free: size(free), reserve: size(reserve) }, ROOM);
     } else if (leader !== null) {
       const next = Math.max(...members.map((member) => member.id)) + 1;
+      const clients = left.status.http_addr.replace(/^.*:/, ':');
+      const peers = left.addr.endsWith(clients) ? '' : `${clients} --peer-addr NEW-HOST`;
       tell('warn', 'down', { id, addr }, START, `# on a new machine
-kvorum serve --id ${next} --http-addr NEW-HOST${port} --data-dir /var/lib/kvorum \\
+kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/lib/kvorum \\
     --cluster-secret-file /etc/kvorum/secret\n# anywhere\nkvorum member replace ${id} NEW-HOST${port}`);
     }
   }
@@ -188,22 +197,26 @@ function cellsOf(member, isLost) {
   ];
 }
 
-// Figures. Each node counts what it is asked itself, so they are added up.
+// The last hour.
 
-const CHARTS = { changes: count, write: took, reads: count, log_sync: took };
+const CHARTS = { writes: count, write: took, reads: count, log_sync: took };
 
-// timesOf gives how long something took between two looks, each a map of texts by origin.
-function timesOf(name, now, before) {
-  const parts = [...now].map(([at, text]) => since(histogram(text, name), histogram(before.get(at) ?? '', name)));
-  const [first = [], ...others] = parts.filter((part) => part?.length);
-  const all = first.map(({ le, count: own }, at) => ({ le, count: others.reduce((sum, part) => sum + part[at].count, own) }));
-  return [quantile(0.5, all), quantile(0.99, all)];
+// gapsOf finds the times in which members were missing or none was ready: `{ level, words, from, to }`.
+function gapsOf({ steps, step_ms: length }, members) {
+  const gaps = [];
+  const byTime = new Map(steps.map((step) => [step.time_ms, step]));
+  for (let to = steps[0].time_ms; to <= steps.at(-1).time_ms; to += length) {
+    const { nodes = [], ready } = byTime.get(to) ?? {};
+    const ids = members.map(({ id }) => id).filter((id) => !nodes.includes(id));
+    const isDown = ready?.length === 0;
+    const words = [isDown && t('chart.unready'), ids.length && t('chart.missing', { n: ids.length, ids: ids.join(', ') })]
+      .filter(Boolean).join(' · ');
+    const last = gaps.at(-1);
+    if (last?.words === words && last.to === to - length) last.to = to;
+    else if (words) gaps.push({ level: isDown ? 'bad' : 'warn', words, from: to - length, to });
+  }
+  return gaps;
 }
-
-const readsOf = (texts) => [...texts.values()].reduce((sum, text) =>
-  sum + figure(text, 'kvorum_reads_linearizable_total') + figure(text, 'kvorum_reads_local_total'), 0);
-
-const revisionOf = (members) => Math.max(...members.map(({ status }) => status?.revision ?? 0));
 
 async function askMembers(signal) {
   const ask = () => get('/v1/members', { signal, wait: 6_000 });
@@ -221,14 +234,30 @@ async function askFigures(signal) {
 export function show(place, { root, title, signal }) {
   const linked = [];
   const charts = Object.entries(CHARTS).map(([name, write]) => lineChart({
-    title: t(`chart.${name}`), write, span: SPAN, gap: 4 * PAUSE, linked,
+    title: t(`chart.${name}`), write, linked,
     ...(write === took && { names: ['p50', 'p99'], least: 0.002 }),
   }));
   const top = h('div.state', { role: 'status' }, head(t('place.cluster')));
-  const [ways, list] = [h('ul.troubles'), h('div')];
-  root.append(top, ways, list, h('div.charts', charts.map(({ node }) => node)));
+  const [ways, list, gapList] = [h('ul.troubles'), h('div'), h('ul.gaps')];
+  const hour = panel(t('chart.title'), gapList, h('div.charts', charts.map(({ node }) => node)));
+  root.append(top, ways, list);
 
-  let [members, heard, reign, before, points] = [[], 0, null, new Map(), []];
+  let [members, heard, reign, rate] = [[], 0, null, 0];
+
+  function drawHour(timeline) {
+    const { steps, step_ms: step } = timeline;
+    if (!hour.isConnected) root.append(hour);
+    hour.lastChild.hidden = !steps.length;
+    if (!steps.length) return update(gapList, h('li', t('chart.soon')));
+    const [gaps, from] = [gapsOf(timeline, members), steps[0].time_ms];
+    const to = Math.max(from + LEAST, steps.at(-1).time_ms);
+    rate = steps.at(-1).writes;
+    Object.entries(CHARTS).forEach(([name, write], at) => charts[at].draw(steps.map((one) => ({
+      time: one.time_ms, values: write === took ? one[`${name}_us`]?.map((micros) => micros / 1e6) ?? [] : [one[name]],
+    })), { from, to, step, gaps, note: t(write === took ? 'chart.slowest' : 'chart.all') }));
+    return update(gapList, gaps.slice(-GAPS).map((gap) =>
+      h('li', badge(gap.level, gap.words, ' ', h('small', `${time(gap.from)} – ${time(gap.to)}`)))));
+  }
 
   function leadOf(leader, asked) {
     const votes = votesOf(members);
@@ -238,11 +267,13 @@ export function show(place, { root, title, signal }) {
     const { term } = members.find(({ id }) => id === leader).status;
     if (reign?.term !== term) reign = { term, from: reign && heard };
     const who = reign.from ? t('lead.since', { id: leader, time: time(reign.from) }) : t('lead.now', { id: leader });
-    return who + told + t('lead.spare', { n: Math.max(0, votes.up - votes.need) });
+    if (votes.up > votes.need) return who + told + t('lead.spare', { n: votes.up - votes.need });
+    return [who + told, votes.up < votes.all ? h('strong.wrong', ' ', t('lead.last')) : votes.all > 1 && t('lead.each')];
   }
 
   function draw(words, lead, found, isLost) {
     title(words);
+    top.classList.toggle('alarm', isLost || ['down', 'bad'].includes(found[0]?.level));
     update(top, head(words, lead), emblem(members, isLost));
     update(ways, found.map(troubleItem));
     const columns = Object.entries(COLUMNS).map(([name, kind]) => [t(`node.${name}`), kind]);
@@ -251,7 +282,8 @@ export function show(place, { root, title, signal }) {
   }
 
   poll(PAUSE, signal, async () => {
-    const [{ ok, data, error }, texts] = await Promise.all([askMembers(signal), askFigures(signal)]);
+    const [{ ok, data, error }, texts, timeline] =
+      await Promise.all([askMembers(signal), askFigures(signal), get('/v1/timeline', { signal, quiet: true, wait: 6_000 })]);
     if (signal.aborted) return;
     if (!ok && members.length && error.code === 'unreachable') {
       draw(t(session.roams ? 'error.unreachable' : 'node.lost', { id: session.node }), t('lead.lost', { time: time(heard) }), [], true);
@@ -262,20 +294,10 @@ export function show(place, { root, title, signal }) {
         : head(t('place.cluster'), explain(error), session.declined && button(t('login.do'), { onclick: () => session.ask(error) })));
       return;
     }
-    const now = Date.now();
-    // Revisions leap after a restore, and counters begin anew with a node: neither is load.
-    const rate = (grew) => (heard && grew >= 0 && grew < 1e3 * (now - heard) ? (grew * 1e3) / (now - heard) : null);
-    const changed = rate(revisionOf(data.members) - revisionOf(members));
-    const times = (name) => timesOf(`kvorum_${name}_duration_seconds`, texts, before);
-    const reads = texts.size === before.size ? rate(readsOf(texts) - readsOf(before)) : null;
-    const values = [[changed], times('write'), [reads], times('log_sync')];
-    points = [...points.filter((point) => point.time > now - SPAN), { time: now, values }];
-    [members, heard, before] = [data.members, now, texts];
-
+    [members, heard] = [data.members, Date.now()];
+    if (timeline.ok) drawHour(timeline.data);
     const asked = figure(texts.get(session.at) ?? '', 'kvorum_node_id') ?? session.node;
-    charts.forEach((chart, at) => chart.draw(points.map((point) => ({ time: point.time, values: point.values[at] })),
-      at && texts.size < 2 ? t('node.here', { id: asked }) : t('chart.all')));
-    const found = troubles(data, [...texts.values()], changed, now);
+    const found = troubles(data, [...texts.values()], rate, heard);
     draw(t(`head.${found[0]?.level ?? 'ok'}`, { n: found.length }), leadOf(data.leader_id, asked), found, false);
   });
 }

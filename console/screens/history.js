@@ -1,13 +1,16 @@
 // The versions of a key, and two of them side by side. Either can be put back, if nobody has changed the key since.
+// Without a key, the screen has the past of many (`undo.js`).
 
-import { bytesOf, changes, nameOf, session, shown } from '../api.js';
+import { changes, nameOf, session, shown } from '../api.js';
 import { button, field, h, head, input, link, time, toast, update } from '../dom.js';
-import { ask, bytesIn, compare, put } from '../value.js';
+import { overview } from '../undo.js';
+import { ask, bytesAt, compare, put } from '../value.js';
 import { add, explain, t } from '../words.js';
 
 add('past.', {
   with: ['Compare with', '对比版本'],
   nothing: ['No earlier version', '没有更早的版本'],
+  key: ['Look up a key', '查找键'],
   none: ['This key has no history.', '该键没有历史。'],
   undo: ['Restore this version', '恢复此版本'],
 });
@@ -15,18 +18,14 @@ add('past.', {
 const titleOf = ({ revision, type, version, time_ms: ms }) =>
   `${t('revision', { revision })} · ${t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed')}${ms ? ` · ${time(ms)}` : ''}`;
 
-// bytesAt gives what a version holds, or null if the key was not there.
-function bytesAt({ value, value_base64: base64 } = {}) {
-  if (value !== undefined) return bytesIn(value);
-  return base64 === undefined ? null : bytesOf(base64);
-}
-
 export function show(place, { root, title, signal, keys }) {
   // The versions that are listed, the newest first, the two that are compared, and what these two hold.
   let [name, versions, now, old, held] = [];
   const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
+  // Ends the work for an address once there is another.
+  let over = new AbortController();
   const [list, both] = [h('div'), h('div')];
-  root.append(head(t('place.history')), field(t('key'), search), list, both);
+  root.append(head(t('place.history')), field(t('past.key'), search), list, both);
 
   async function read(query) {
     const { data, error } = await ask('GET', 'history', name, query, { signal });
@@ -89,17 +88,19 @@ export function show(place, { root, title, signal, keys }) {
     if (stays) load();
   }
 
-  function move({ rest }) {
-    [name, versions, now, old, held] = [rest, [], null, null, new Map()];
+  function move(next) {
+    over.abort();
+    [place, over] = [next, new AbortController()];
+    [name, versions, now, old, held] = [next.rest, [], null, null, new Map()];
     search.value = shown(name);
     title(shown(name) || t('place.history'));
     update(list);
-    update(both);
+    both.replaceChildren(...(name ? [] : overview(next, AbortSignal.any([signal, over.signal]), () => move(place))));
     if (name) load();
   }
 
   changes.addEventListener('session', compareBoth, { signal });
-  keys.r = [t('reload'), () => name && load()];
+  keys.r = [t('reload'), () => (name ? load() : move(place))];
   move(place);
   return { move };
 }

@@ -1,8 +1,8 @@
 // A tree of keys by `/`, which is read part by part, and the key that is chosen. The API knows no levels, so a folder is
 // passed over by reading on behind it, however many keys it has. Keys are strings with a letter for each byte here.
 
-import { behind, call, changes, get, keyOf, nameIn, nameOf, session, shown } from '../api.js';
-import { button, copy, dialog, field, form, h, head, icon, input, link, size, sure, time, toast, update } from '../dom.js';
+import { behind, call, changes, get, keyOf, nameIn, nameOf, readable, session, shown } from '../api.js';
+import { button, code, copy, dialog, empty, field, form, h, head, icon, input, link, offers, size, sure, time, toast, update } from '../dom.js';
 import { bytesIn, formOf, indent, put, readKey, textIn, valueView } from '../value.js';
 import { add, explain, t } from '../words.js';
 
@@ -10,9 +10,11 @@ import { add, explain, t } from '../words.js';
 const [STEP, MOST, SPARE] = [50, 1_000, 12];
 
 add('key.', {
-  reads: ['Loading…', '加载中…'],
-  none: ['No keys', '没有键'],
-  part: ['You may read only some of the keys. Enter a prefix that you may read.', '您只能读取部分键，请输入有权读取的前缀。'],
+  none: ['No keys begin with this.', '没有以此开头的键。'],
+  gone: ['Recently deleted', '最近删除'],
+  empty: ['No keys yet', '还没有键'],
+  first: ['Write the first one with:', '用此命令写入第一个键：'],
+  path: ['Path', '路径'],
   absent: ['This key does not exist. If it once did, its history shows what it held.', '该键不存在。若曾存在，可在历史中查看其内容。'],
   new: ['New key', '新建键'],
   edit: ['Edit', '编辑'],
@@ -27,11 +29,15 @@ const wordsOf = (key) => shown(nameIn(key));
 
 const folderOf = (key) => key.slice(0, key.lastIndexOf('/') + 1);
 
+const folderLink = (name) => link('keys', '', `prefix=${name}`);
+
 // Levels.
 
-// levelOf is what lies directly in the folder of all keys that begin with `start`: nothing is read yet.
-function levelOf(start, depth = 0) {
-  const level = { folder: folderOf(start), next: start, end: behind(start), depth, entries: [], limit: 100 };
+// levelOf is what lies directly in the folder of all keys that begin with `start` and are within `bounds`: nothing is read
+// yet.
+function levelOf(start, bounds = {}, depth = 0) {
+  const [next, end] = [[start, bounds.start ?? ''].sort()[1], [behind(start), bounds.end].filter(Boolean).sort()[0] ?? ''];
+  const level = { folder: folderOf(start), next, end, bounds, depth, entries: [], limit: 100 };
   level.rest = { kind: 'rest', path: level.folder, level };
   return level;
 }
@@ -55,14 +61,14 @@ function take(level, { items, more }) {
 }
 
 // rowsOf lists the entries of open folders, and for each level that goes on a row that reads it.
-function rowsOf({ entries, isDone, rest }, rows = []) {
+function rowsOf({ entries, isDone, error, rest }, rows = []) {
   for (const [at, entry] of entries.entries()) {
     entry.at = at;
     rows.push(entry);
     if (entry.isOpen) rowsOf(entry.below, rows);
   }
   rest.at = entries.length;
-  if (!isDone) rows.push(rest);
+  if (!isDone && !error) rows.push(rest);
   return rows;
 }
 
@@ -77,14 +83,17 @@ function download(key, bytes) {
 export function show(place, { root, title, signal, keys }) {
   // The tree has the keys that begin with `begun`; `active` is the row that the keyboard is at.
   let [top, begun, rows, active] = [levelOf(''), '', []];
+  // The level that could not be read, and the ranges of a user who may not read everything.
+  let [failed, own] = [];
   // The key that is chosen, what the last one that was read holds, when that was written, and its view.
   let [chosen, found, since, view] = ['', { key: '' }];
 
   const search = input({ type: 'search' });
   const tree = h('ul.tree', { role: 'tree', tabindex: 0, 'aria-label': t('place.keys') });
+  const path = h('nav.path', { 'aria-label': t('key.path') });
   const [begin, none] = [h('div'), h('div', { role: 'status' })];
   const detail = h('section');
-  root.append(begin, h('div.split', h('div', field(t('prefix'), search), tree, none), detail));
+  root.append(begin, h('div.split', h('div', field(t('prefix'), search), path, tree, none), detail));
 
   // The tree. Only rows that are seen are in the page.
 
@@ -96,8 +105,9 @@ export function show(place, { root, title, signal, keys }) {
       const limit = level.limit < MOST ? `&limit=${level.limit}` : '';
       const { data, error } = await get(`/v1/kv?keys_only=true&start=${nameIn(level.next)}&end=${nameIn(level.end)}${limit}`, { signal });
       if (signal.aborted || top !== whole) return;
-      if (error) level.error = error;
+      if (error) [level.error, failed] = [error, level];
       else take(level, data);
+      if (error?.code === 'permission_denied') own = await readable(signal);
       list();
     }
     level.isBusy = false;
@@ -109,7 +119,7 @@ export function show(place, { root, title, signal, keys }) {
 
   function turn(entry) {
     entry.isOpen = !entry.isOpen;
-    entry.below ??= levelOf(entry.path, entry.level.depth + 1);
+    entry.below ??= levelOf(entry.path, entry.level.bounds, entry.level.depth + 1);
     list();
   }
 
@@ -117,14 +127,13 @@ export function show(place, { root, title, signal, keys }) {
     active = entry;
     if (entry.kind === 'folder') turn(entry);
     else if (entry.kind === 'key') location.assign(link('keys', nameIn(entry.path)));
-    else entry.level.error = null;
     draw();
   }
 
   function row(entry, at) {
-    const { kind, path, isOpen, level: { entries, folder, depth, isDone, error } } = entry;
+    const { kind, path, isOpen, level: { entries, folder, depth, isDone } } = entry;
     // A key that ends with a slash lies in the folder of its own name.
-    const words = kind === 'rest' ? t(error ? 'reload' : 'key.reads') : wordsOf(path.slice(folder.length) || path);
+    const words = kind === 'rest' ? t('loading') : wordsOf(path.slice(folder.length) || path);
     return h('li', {
       key: `${kind} ${path}`, id: `row-${at}`, role: 'treeitem', title: words, class: entry === active && 'at',
       'aria-level': depth + 1, 'aria-setsize': isDone ? entries.length : -1, 'aria-posinset': entry.at + 1,
@@ -152,15 +161,25 @@ export function show(place, { root, title, signal, keys }) {
     // Entries come in the place of the row that read them.
     if (active?.kind === 'rest' || !rows.includes(active)) active = rows[Math.max(0, Math.min(at, rows.length - 1))];
     tree.hidden = !rows.length;
-    const error = rows.find(({ kind, level }) => kind === 'rest' && level.error)?.level.error;
-    update(none, !rows.length && h('p', t('key.none')), error && h('p.wrong', explain(error)),
-      error?.code === 'permission_denied' && h('p', t('key.part')));
+    update(none, failed ? failure() : !rows.length && (begun || top.bounds.start
+      ? h('p', t('key.none'), ' ', h('a', { href: link('history') }, t('key.gone')))
+      : empty(t('key.empty'), t('key.first'), code('kvorum put greeting hello'))));
     draw();
   }
 
-  // seek makes a tree of all keys that begin with `start`.
-  function seek(start) {
-    [top, begun] = [levelOf(start), start];
+  function failure() {
+    if (failed.error.code === 'permission_denied' && own) return offers(own, folderLink);
+    return [h('p.wrong', explain(failed.error)), button(t('reload'), { onclick: keys.r[1] })];
+  }
+
+  // seek makes a tree of all keys that begin with `start`, below the path that leads back up.
+  function seek(start, bounds) {
+    [top, begun, failed] = [levelOf(start, bounds), start, null];
+    const folders = folderOf(start).match(/[^/]*\//g) ?? [];
+    // A link to the address that the page has already would do nothing.
+    const step = (words, to) => h('a', { href: folderLink(nameIn(to)), onclick: () => go('', to) }, words);
+    update(path, (start || bounds?.start) && [step(t('all'), ''),
+      folders.map((folder, at) => step(wordsOf(folder), folders.slice(0, at + 1).join('')))]);
     tree.scrollTop = 0;
     list();
   }
@@ -294,23 +313,20 @@ export function show(place, { root, title, signal, keys }) {
   }
 
   // go opens a key, and a tree in which it can be: of the keys that begin with `start`, or of its folder.
-  function go(key, start = (key ? !entryOf(key) : begun || !rows.length) ? folderOf(key) : null) {
+  function go(key, start = (key ? !entryOf(key) : begun || !rows.length) ? folderOf(key) : null, bounds = undefined) {
     if (start !== null) {
       search.value = wordsOf(start);
-      seek(start);
+      seek(start, bounds);
     }
     return open(key);
   }
 
-  function arrive({ rest }) {
-    // A query that is read as text has lost the bytes that are none.
-    const [, start] = /[?&]prefix=([^&]*)/.exec(location.hash) ?? [];
-    return go(keyOf(rest), start && keyOf(start));
-  }
+  const arrive = ({ rest, prefix, start, end = '' }) =>
+    (start ? go('', '', { start: keyOf(start), end: keyOf(end) }) : go(keyOf(rest), prefix && keyOf(prefix)));
 
   changes.addEventListener('session', fill, { signal });
   keys.r = [t('reload'), () => {
-    seek(begun);
+    seek(begun, top.bounds);
     open(chosen);
   }];
   fill();

@@ -1,7 +1,7 @@
 // Leases, and the locks and elections that their keys stand for. A lease is asked for again when half of the time that
 // was left is over, for it may have been renewed.
 
-import { call, get, nameOf, poll, session, shown } from '../api.js';
+import { call, get, nameOf, poll, readable, session, shown } from '../api.js';
 import { badge, button, code, count, empty, field, h, head, link, panel, span, sure, table, toast, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 import { preview } from './live.js';
@@ -27,14 +27,14 @@ add('lease.', {
   frees: ['This releases {names}.', '将释放 {names}。'],
   done: ['Lease {id} is revoked', '租约 {id} 已撤销'],
   none: ['No leases', '没有租约'],
+  yours: ['No leases on the keys that you may read', '您有权读取的键没有租约'],
+  own: ['You see the leases of keys that you may read, among the first 1,000 of each range.', '仅显示您有权读取的键（每个范围的前 1,000 个）的租约。'],
   why: ['A lock has one while its command runs:', '持有锁的命令运行期间会有租约：'],
 });
 add('lock.', {
   title: ['Locks and elections', '锁与选举'],
   holder: ['Held by', '持有者'],
   waiting: ['Waiting', '等待者'],
-  lock: ['lock', '锁'],
-  election: ['election', '选举'],
   lease: ['lease {id}', '租约 {id}'],
   stuck: ['This key has no lease, and blocks the others until it is deleted', '该键没有租约，删除前会一直阻塞其他等待者'],
 });
@@ -51,7 +51,7 @@ function lockOf({ key, key_base64: base64 }, id) {
 const keyLink = (name, words = shown(name)) => h('a', { href: link('keys', name) }, words);
 const more = (n) => n > 0 && h('small', t('lease.more', { n: count(n) }));
 const list = (items, all) => [h('ul', items.map((item) => h('li', item))), more(all - items.length)];
-// who names one that holds or waits by what its key says, as elections' do, or by its lease.
+// who names one that holds or waits by what its key says, as those of elections and of `kvorum lock` do, or by its lease.
 const who = ({ name, lease, says }) => keyLink(name, says || (lease ? t('lock.lease', { id: lease }) : undefined));
 
 export function show(place, { root, signal, title }) {
@@ -95,17 +95,28 @@ export function show(place, { root, signal, title }) {
     locks = read;
   }
 
+  // ownLeases finds leases by the keys of a user who may not list them all.
+  let isOwn = false;
+  async function ownLeases() {
+    const pages = await Promise.all(((await readable(signal)) ?? []).slice(0, PART).map(({ kind, start, end }) => {
+      const range = kind === 'key' ? { key_base64: btoa(start) } : { start_base64: btoa(start), end_base64: end ? btoa(end) : undefined };
+      return call('POST', '/v1/txn', { signal, reads: true, body: { then: [{ get: { ...range, keys_only: true, limit: 1_000 } }] } });
+    }));
+    const found = pages.flatMap(({ data }) => data?.results[0].get.items ?? []).map(({ lease }) => lease);
+    return { data: { leases: [...found.filter(Boolean), ...(place.rest.match(/^-?\d+$/) ?? [])] }, error: pages.find(({ error }) => error)?.error };
+  }
+
   async function refresh() {
     const isTime = Date.now() >= next;
     if (isTime) {
       next = Date.now() + PAUSE;
-      const { data, error } = await get('/v1/leases', { signal });
+      const listed = await get('/v1/leases', { signal });
+      isOwn = listed.error?.code === 'permission_denied';
+      const { data, error } = isOwn ? await ownLeases() : listed;
       trouble = error;
-      // The list needs the right to read the keys of all leases. One that the address names is shown without
-      // it.
-      if (error && error.code !== 'permission_denied') return;
-      const ids = new Set(data?.leases.map(String) ?? place.rest.match(/^-?\d+$/));
-      all = data ? ids.size : null;
+      if (error) return;
+      const ids = new Set(data.leases.map(String));
+      all = ids.size;
       for (const id of leases.keys()) if (!ids.has(id)) leases.delete(id);
       // One that the address names comes first.
       const fresh = [...ids].filter((id) => !leases.has(id)).sort((id, other) => (other === place.rest) - (id === place.rest));
@@ -139,7 +150,7 @@ export function show(place, { root, signal, title }) {
   }
 
   const lockRow = ({ name, n, rivals: [first, ...others] }) => ({ key: name, cells: [
-    [h('strong', name), h('small', t(first.says ? 'lock.election' : 'lock.lock'))],
+    h('strong', name),
     [who(first), h('small', t('revision', first)), !first.lease && badge('warn', t('lock.stuck'))],
     leftOf(first.lease),
     n > 1 ? list(others.map(who), n - 1) : '–',
@@ -158,10 +169,10 @@ export function show(place, { root, signal, title }) {
     const part = (words, columns, rows) => rows.length > 0 && panel(words, table(words, columns, rows));
     const matches = ({ words }) => words.toLowerCase().includes(text.toLowerCase());
     const left = all - leases.size;
-    update(top, head(t('lease.title'), all > 0 && t('lease.all', { n: all })),
-      h('div', { role: 'status' }, trouble && badge('bad', explain(trouble))));
+    update(top, head(t('lease.title'), isOwn ? t('lease.own') : all > 0 && t('lease.all', { n: all })),
+      h('p', { role: 'status' }, trouble && badge('bad', explain(trouble))));
     update(content,
-      all === 0 && empty(t('lease.none'), t('lease.why'), code('kvorum lock NAME -- COMMAND')),
+      all === 0 && empty(t(isOwn ? 'lease.yours' : 'lease.none'), t('lease.why'), code('kvorum lock NAME -- COMMAND')),
       part(t('lock.title'), [[t('name'), 'name'], [t('lock.holder'), 'name'], [t('lease.left')], [t('lock.waiting'), 'name']],
         locks.filter(matches).map(lockRow)),
       part(t('place.leases'), [[t('lease')], [t('lease.left')], [t('place.keys'), 'name'], [t('lease.revoke')]]

@@ -1,8 +1,8 @@
 // Changes of keys as they happen. The list holds still while somebody reads it, and what comes meanwhile waits. Beyond
 // 2,000 the page keeps the revision alone, and reads on from it later.
 
-import { follow, get, nameOf, poll, session, shown, sleep } from '../api.js';
-import { badge, button, count, empty, field, h, head, input, link, size, table, time, update } from '../dom.js';
+import { changes, follow, get, nameOf, poll, readable, session, shown, sleep } from '../api.js';
+import { badge, button, count, empty, field, h, head, input, link, offers, size, table, time, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 
 // MOST changes wait at a time, and as many are in the list.
@@ -31,6 +31,8 @@ add('live.', {
   lost: ['Connection lost; it resumes without a gap', '连接中断，将从原处继续'],
   compacted: ['The changes of revisions {from} to {to} are compacted and cannot be shown.', '修订号 {from} 至 {to} 已压缩，无法显示其变更。'],
   future_revision: ['The data was restored to revision {to}. Look at the keys again.', '数据已恢复至修订号 {to}，请重新查看各键。'],
+  stale: ['Nothing can change without a majority', '没有多数节点时无法产生变更'],
+  last: ['See what changed in the last hour', '查看过去一小时的变更'],
   none: ['No changes to show', '暂无变更'],
   all: ['{n} of {all} changes since {time}', '自 {time} 起共 {all} 条变更，显示 {n} 条'],
 });
@@ -77,6 +79,8 @@ export function show(place, { root, title, signal, keys }) {
   // The list, the newest first, and what waits, the newest last.
   let [list, fresh, told, since] = [[], [], 0, 0];
   let [text, only, isPaused, still, state] = ['', '', false, 0, null];
+  // The ranges of a user who may not watch this prefix.
+  let own = null;
   let wake = () => {};
 
   const matches = ({ kind, name, words }) => !name || ((!only || kind === only) && words.includes(text));
@@ -91,7 +95,8 @@ export function show(place, { root, title, signal, keys }) {
       one.row = rows[at];
     });
     update(body, chosen.map(({ row }) => row));
-    update(content, chosen.length ? view : empty(t('live.none')));
+    update(content, own ? offers(own, (name) => link('live', name)) : chosen.length ? view : !session.isStale ? empty(t('live.none'))
+      : empty(t('live.stale'), h('a', { href: link('history', '', `prefix=${nameOf(search.value)}&from=1h`) }, t('live.last'))));
     update(foot, told > 0 && h('small', t('live.all', { n: count(chosen.length), all: count(told), time: time(since) })));
   }
 
@@ -139,6 +144,9 @@ export function show(place, { root, title, signal, keys }) {
       return next - 1;
     }
     state = ['bad', explain(error)];
+    const ranges = code === 'permission_denied' && (await readable(ended));
+    if (!ended.aborted) own = ranges;
+    draw();
     await turn(ended);
     await sleep(RETRY);
     return last;
@@ -162,7 +170,8 @@ export function show(place, { root, title, signal, keys }) {
         if (event === 'created') {
           const { data: status } = await get('/v1/status', { signal: ended });
           if (ended.aborted) return;
-          state = ['ok', t('live.follows', { id: status?.node_id ?? session.node })];
+          [state, own] = [['ok', t('live.follows', { id: status?.node_id ?? session.node })], null];
+          draw();
           // Nobody saw when those happened that come late.
           known = last === null ? 0 : status?.revision ?? Infinity;
         }
@@ -190,6 +199,7 @@ export function show(place, { root, title, signal, keys }) {
     wake();
     over = new AbortController();
     [list, fresh, told, since, isPaused, state] = [[], [], 0, Date.now(), false, ['quiet', t('live.begins')]];
+    own = null;
     search.value = shown(rest);
     title(`${t('place.live')} ${shown(rest)}`);
     read(rest, AbortSignal.any([signal, over.signal]));
@@ -212,6 +222,7 @@ export function show(place, { root, title, signal, keys }) {
       draw();
     } }, h('option', { value: '' }, t('live.any')), Object.keys(KINDS).map((kind) =>
       h('option', { value: kind }, t(kind)))))), bar, content, foot);
+  changes.addEventListener('node', draw, { signal });
   move(place);
   poll(500, signal, () => {
     if (fresh.length && !isHeld()) take();

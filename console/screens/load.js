@@ -1,9 +1,9 @@
 // The reads and writes of the last hour by prefix and minute. Each node counts its own, so they are added up.
 
-import { everywhere, get, nameOf, poll, session, shown } from '../api.js';
+import { everywhere, get, nameOf, poll, readable, session, shown } from '../api.js';
 import { heatMap } from '../chart.js';
-import { button, count, empty, h, head, link, table, update } from '../dom.js';
-import { add, explain, keep, kept, language, t } from '../words.js';
+import { button, clock, count, empty, h, head, link, table, update } from '../dom.js';
+import { add, explain, keep, kept, t } from '../words.js';
 
 const PAUSE = 5_000;
 // PART is the minutes of a column in the table.
@@ -14,6 +14,9 @@ add('load.', {
   lead: ['Calls in the last hour, from {n} of {all} {all|node|nodes}', '过去一小时的调用（{n}/{all} 个节点）'],
   map: ['One column per minute; stronger colour means more calls', '每列一分钟，颜色越浓调用越多'],
   none: ['No reads or writes in the last hour', '过去一小时没有读写'],
+  yours: ['No reads or writes that you may see in the last hour', '过去一小时没有您有权查看的读写'],
+  own: ['. You see only prefixes whose keys you may all read.', '。仅显示您有权读取其全部键的前缀。'],
+  since: ['Node {id} has been counting since it started at {time}.', '节点 {id} 自 {time} 启动后开始计数。'],
   both: ['Both', '全部'],
   reads: ['Reads', '读取'],
   writes: ['Writes', '写入'],
@@ -43,10 +46,9 @@ function together(answers, now) {
 }
 
 const keysOf = (key) => link('keys', '', `prefix=${key}`);
-const clock = (ms) => new Date(ms).toLocaleTimeString(language, { timeStyle: 'short', hourCycle: 'h23' });
 
 export function show(place, { root, signal }) {
-  let known = null;
+  let [known, own] = [];
   const [top, body, figures] = [h('div'), h('div'), h('details.panel')];
   const map = heatMap({ title: t('load.map'), write: count, pick: (key) => location.assign(keysOf(key)) });
   const content = h('div', { key: 'load' }, map.node, figures);
@@ -62,8 +64,9 @@ export function show(place, { root, signal }) {
       const values = { reads, writes, both: reads.map((value, at) => value + writes[at]) }[kind];
       return { key, name: shown(key) || t('load.bare'), values, total: sum(values) };
     }).filter(({ total }) => total).sort((one, other) => other.total - one.total);
-    update(top, head(t('load.title'), t('load.lead', known), ['both', 'reads', 'writes'].map(choose)));
-    update(body, rows.length ? content : empty(t('load.none')));
+    update(top, head(t('load.title'), [t('load.lead', known), known.own && t('load.own')], ['both', 'reads', 'writes'].map(choose)));
+    update(body, rows.length ? content : empty(t(known.own ? 'load.yours' : 'load.none')),
+      h('p', { key: 'young' }, known.young.map((node) => h('small', t('load.since', node), ' '))));
     map.draw(rows, known.times);
     const parts = known.times.filter((_, at) => at % PART === 0);
     const columns = [[t('place.keys'), 'name'], ...[...parts.map(clock), t('load.sum')].map((title) => [title, 'number'])];
@@ -73,12 +76,15 @@ export function show(place, { root, signal }) {
 
   poll(PAUSE, signal, async () => {
     // The session learns of other nodes by this answer.
-    await get('/v1/members', { signal });
+    const { data: cluster } = await get('/v1/members', { signal });
+    const young = (cluster?.members ?? []).filter(({ status }) => status?.uptime_seconds < (MINUTES * MINUTE) / 1e3)
+      .map(({ id, status }) => ({ id, time: clock(Date.now() - 1e3 * status.uptime_seconds) }));
     const answers = await Promise.all(everywhere().map((at) => get('/v1/load', { at, signal })));
     const told = answers.filter(({ ok }) => ok).map(({ data }) => data);
+    if (told.length && own === undefined) own = await readable(signal);
     if (signal.aborted) return;
     if (told.length) {
-      known = { ...together(told, Date.now()), n: told.length, all: session.others.length + 1 };
+      known = { ...together(told, Date.now()), own, young, n: told.length, all: session.others.length + 1 };
       draw();
     } else if (!known || answers[0].error.code !== 'unreachable') {
       update(top, head(t('load.title'), explain(answers[0].error)));

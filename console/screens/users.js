@@ -1,11 +1,11 @@
-// Users and roles. The calls are etcd's in JSON, which has keys in base64 and leaves out what is empty.
+// Users and roles. Changes are etcd's calls in JSON, which has keys in base64.
 
-import { behind, call, changes, get, keyOf, nameIn, nameOf, poll, session, shown } from '../api.js';
+import { behind, call, changes, get, keyOf, nameIn, nameOf, poll, rangeOf, session, shown } from '../api.js';
 import { badge, button, code, dialog, field, form, h, head, panel, table, tool, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 
 const PAUSE = 5_000;
-// MOST users and roles are shown, for each is a call of its own.
+// MOST users and roles are shown.
 const MOST = 250;
 // BUILT_IN roles need not be listed.
 const BUILT_IN = ['root', 'kvorum:monitoring'];
@@ -61,13 +61,13 @@ function rightOf({ permType, extent, start = '' }) {
     : { permType, key: btoa(key || LEAST), range_end: btoa(behind(key) || LEAST) };
 }
 
+// etcdsOf writes a right of `/v1/auth/rules` as etcd's calls take it.
+const etcdsOf = ({ right, key_base64: key, start_base64: start, end_base64: end = btoa(LEAST) }) =>
+  ({ permType: right.replace('_', '').toUpperCase(), key: key ?? start, range_end: key ? '' : end });
+
 // extentOf names the kind of a range.
-function extentOf({ key = '', range_end: end = '' }) {
-  const [start, last] = [atob(key), atob(end)];
-  if (!last) return 'key';
-  if (last === LEAST) return start && start !== LEAST ? 'from' : 'all';
-  return last === behind(start) ? 'prefix' : 'range';
-}
+const extentOf = ({ key, range_end: end }) =>
+  (end ? rangeOf({ start_base64: key, end_base64: end === btoa(LEAST) ? '' : end }).kind : 'key');
 
 // phrase says a right, with its keys as code; `within` puts a sentence around it.
 function phrase(right, within = (may) => may) {
@@ -102,8 +102,6 @@ export function show(place, { root, signal }) {
   const split = h('div.split', { key: 'split' }, panel(t('users.ask'), form(t('users.answer'), can,
     [text('name', { name: 'user', value: session.user }), rightFields('READ', 'WRITE')]), answer), lists);
   root.append(top, body);
-
-  const read = (path, asked = {}) => call('POST', `/v3/auth/${path}`, { body: asked, reads: true, signal });
 
   async function can(given) {
     const { user, permType, extent, start = '' } = given;
@@ -172,26 +170,19 @@ export function show(place, { root, signal }) {
         h('ul', perm.map((right) => rightItem(name, right, mayEdit)))));
   }
 
-  // learn gives names with what they have.
-  const learn = (kind, names = []) => Promise.all(names.map(async (name, at) =>
-    [name, at < MOST ? (await read(`${kind}/get`, named(kind, name))).data : {}]));
-
   async function look(isNew) {
-    const status = await read('status');
-    const { enabled = false, authRevision: revision } = status.data ?? {};
+    const status = await call('POST', '/v3/auth/status', { body: {}, reads: true, signal });
+    const revision = status.data?.authRevision;
     if (known && !isNew && (!status.ok || revision === known.revision)) return;
-    // This call has strangers log in; etcd's have other words for them.
-    const met = enabled ? await get('/v1/alarms', { signal }) : status;
-    const [users, roles] = met.ok ? await Promise.all([read('user/list'), read('role/list')]) : [met, met];
-    const isAll = users.ok && roles.ok;
-    if (isAll || (met.ok && users.status === 403)) {
-      const found = await Promise.all([learn('user', isAll ? users.data.users : [session.user].filter(Boolean)), learn('role', roles.data?.roles)]);
-      // One was deleted meanwhile, or a node went away: look again.
-      if (found.flat().some(([, details]) => !details)) return;
-      known = { enabled, revision, isAll, users: found[0], roles: found[1] };
-      if (!signal.aborted) draw();
-    } else if (users.status || !known) {
-      const { error } = users.ok ? roles : users;
+    const { data, status: answered, error } = await get('/v1/auth/rules', { signal });
+    if (signal.aborted) return;
+    if (data) {
+      const users = Object.entries(data.users).map(([name, roles]) => [name, { roles }]);
+      const rightsOf = (name, rights) => (name === 'root' ? [{ right: 'read_write', start_base64: '' }] : rights).map(etcdsOf);
+      const roles = Object.entries(data.roles).map(([name, rights]) => [name, { perm: rightsOf(name, rights) }]);
+      known = { enabled: data.enabled, revision, isAll: data.all, users, roles };
+      draw();
+    } else if (answered || !known) {
       known = null;
       update(top, head(t('users.title'), reason(error)));
       update(body);

@@ -61,6 +61,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "screens/load.js",
         "screens/users.js",
         "style.css",
+        "undo.js",
         "value.js",
         "words.js",
     ];
@@ -134,7 +135,7 @@ pub(super) async fn file(call: OpenCall) -> Result<HttpResponse, Failure> {
     let path = if path.is_empty() { "index.html" } else { path };
     let file = FILES.iter().find(|file| file.path == path).ok_or(Failure::UnknownPath)?;
     let policy = if file.is_page() {
-        policy(others(&call.node().http_urls(), !call.node().asks_callers()))
+        policy(others(&call.node().heard_http_urls().await, !call.node().asks_callers()))
     } else {
         NOTHING.to_owned()
     };
@@ -194,7 +195,7 @@ mod tests {
     use super::*;
 
     /// Bytes that all files may have together.
-    const MOST_BYTES: usize = 150_000;
+    const MOST_BYTES: usize = 180_000;
 
     /// The words before an address of something that is loaded.
     const LOADING: [&str; 10] = [

@@ -112,6 +112,12 @@ impl Service {
         self.members.http_urls()
     }
 
+    /// The same for an answer that is kept: it waits a moment for members that were never heard of.
+    pub async fn heard_http_urls(&self) -> Vec<String> {
+        self.members.hear_of(&self.consensus.view().membership).await;
+        self.http_urls()
+    }
+
     /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
     pub fn state_quota(&self) -> Option<(u64, u64)> {
         self.upkeep.allowance.read()

@@ -79,7 +79,7 @@ export async function visit(cluster, place, act, {
     await page.setViewport(viewport);
     if (process.env.CONSOLE_FILES) await serveFiles(page);
     if (before) await page.evaluateOnNewDocument(before);
-    await page.goto(`http://${cluster.addr(node)}/console/${place}`);
+    await page.goto(`${cluster.origin(node)}/console/${place}`);
     await act(page);
     assert.deepEqual(complaints, [], 'the browser complains of nothing');
   } catch (error) {
@@ -118,6 +118,20 @@ export async function allowWriting(page) {
   await press(page, 'Writing is off');
   await sees(page, 'Writing is on');
 }
+
+export async function logIn(page, name, password) {
+  await sees(page, 'User name');
+  await fill(page, 'input[name=name]', name);
+  await fill(page, 'input[name=password]', password);
+  await page.locator('dialog button.main').click();
+}
+
+// isReady waits until the page has all that it needs without its node.
+export const isReady = (page) => until('the page knows the other nodes and has all screens', () => page.evaluate(async (places) => {
+  const { session } = await import('/console/api.js');
+  const loaded = performance.getEntriesByType('resource').filter(({ responseEnd }) => responseEnd).map(({ name }) => name);
+  return session.roams && places.every((place) => loaded.some((name) => name.endsWith(`/screens/${place}.js`)));
+}, PLACES));
 
 // faults has axe look at the page as it is, and gives a line for each element that is wrong.
 export async function faults(page) {

@@ -4,10 +4,13 @@
 // the nodes. One cluster runs at a time, so that all have the same ports.
 
 import assert from 'node:assert/strict';
-import { spawn } from 'node:child_process';
+import { execFileSync, spawn } from 'node:child_process';
+import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
-import { mkdirSync, openSync, readFileSync } from 'node:fs';
+import { mkdirSync, openSync, readFileSync, writeFileSync } from 'node:fs';
+import { request } from 'node:https';
 import { join } from 'node:path';
+import { buffer } from 'node:stream/consumers';
 
 export const { CONSOLE_BINARY: BINARY, CONSOLE_WORK: WORK } = process.env;
 const BASE_PORT = Number(process.env.CONSOLE_BASE_PORT);
@@ -37,18 +40,21 @@ export class Cluster {
   #name;
   #size;
   #flags;
+  #secret;
   #running = new Map();
 
-  // start gives a cluster of that many nodes, each with these flags, which is ready.
-  static async start(name, { size = 3, flags = [] } = {}) {
+  // start gives a cluster of that many nodes, each with these flags, which is ready. One that `isSecure` has TLS, a
+  // secret, and ports of their own for peers.
+  static async start(name, { size = 3, flags = [], isSecure = false } = {}) {
     const cluster = new Cluster();
     Object.assign(cluster, { folder: join(WORK, name) });
     [cluster.#name, cluster.#size, cluster.#flags] = [name, size, flags];
     mkdirSync(cluster.folder);
+    if (isSecure) cluster.#secure();
     process.on('exit', () => cluster.#running.forEach((node) => node.kill('SIGKILL')));
     for (const id of cluster.ids) cluster.#serve(id);
     await cluster.#answers(cluster.ids, '/health');
-    const members = cluster.ids.map((id) => [id, cluster.addr(id)]);
+    const members = cluster.ids.map((id) => [id, cluster.addr(isSecure ? size + id : id)]);
     assert.equal((await cluster.call('POST', '/init', members)).status, 200);
     await cluster.#answers(cluster.ids, '/ready');
     return cluster;
@@ -62,6 +68,24 @@ export class Cluster {
     return `127.0.0.1:${BASE_PORT + id}`;
   }
 
+  origin(id) {
+    return `${this.authority ? 'https' : 'http'}://${this.addr(id)}`;
+  }
+
+  #secure() {
+    execFileSync(BINARY, ['cert', '--out', this.folder, ...this.ids.flatMap((id) => ['--node', `kv${id}=127.0.0.1`])], { stdio: 'pipe' });
+    [this.authority, this.#secret] = [join(this.folder, 'ca.crt'), randomUUID()];
+    writeFileSync(join(this.folder, 'secret'), this.#secret, { mode: 0o600 });
+  }
+
+  // Node's own fetch takes no authority.
+  async #fetch(id, path, { method, headers, body } = {}) {
+    if (!this.authority) return fetch(this.origin(id) + path, { method, headers, body });
+    const given = { method, headers: { Authorization: `Bearer ${this.#secret}`, ...headers }, ca: readFileSync(this.authority), agent: false };
+    const [answer] = await once(request(this.origin(id) + path, given).end(body), 'response');
+    return new Response(await buffer(answer), { status: answer.statusCode, headers: answer.headers });
+  }
+
   // endpoints is what commands of the binary call.
   get endpoints() {
     return this.ids.map((id) => this.addr(id)).join(',');
@@ -70,6 +94,10 @@ export class Cluster {
   #serve(id) {
     const log = openSync(join(this.folder, `${id}.log`), 'a');
     const args = ['serve', '--id', id, '--data-dir', join(this.folder, `${id}`), '--http-addr', this.addr(id), ...this.#flags];
+    if (this.authority) {
+      args.push('--peer-addr', this.addr(this.#size + id), '--cluster-secret-file', join(this.folder, 'secret'),
+        '--cert-file', join(this.folder, `kv${id}.crt`), '--key-file', join(this.folder, `kv${id}.key`));
+    }
     const node = spawn(BINARY, args, { stdio: ['ignore', log, log] });
     // The tests do not wait for their nodes.
     node.unref();
@@ -77,7 +105,7 @@ export class Cluster {
   }
 
   #answers(ids, path) {
-    const isThere = async (id) => (await fetch(`http://${this.addr(id)}${path}`).catch(() => ({}))).ok;
+    const isThere = async (id) => (await this.#fetch(id, path).catch(() => ({}))).ok;
     return until(`nodes ${ids} of ${this.#name} answer ${path}`, async () => (await Promise.all(ids.map(isThere))).every(Boolean),
       () => ids.map((id) => readFileSync(join(this.folder, `${id}.log`), 'utf8').slice(-2_000)).join('\n'));
   }
@@ -105,7 +133,7 @@ export class Cluster {
   async call(method, path, body, headers = {}) {
     const [id] = this.#running.keys();
     const plain = typeof body === 'string' || body instanceof Uint8Array || body === undefined;
-    const answer = await fetch(`http://${this.addr(id)}${path}`, { method, headers, body: plain ? body : JSON.stringify(body) });
+    const answer = await this.#fetch(id, path, { method, headers, body: plain ? body : JSON.stringify(body) });
     const text = await answer.text();
     const isJson = answer.headers.get('content-type')?.includes('json');
     return { status: answer.status, headers: answer.headers, text, data: isJson ? JSON.parse(text) : null };

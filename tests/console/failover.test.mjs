@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 
-import { PLACES, allowWriting, closeBrowser, control, fill, misses, press, sees, visit } from './browser.mjs';
-import { Cluster, until } from './cluster.mjs';
+import { allowWriting, closeBrowser, control, fill, isReady, misses, press, sees, visit } from './browser.mjs';
+import { Cluster } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
 const cluster = await Cluster.start('failover', { flags: ['--console', 'full'] });
@@ -18,13 +18,6 @@ const expects = /net::ERR_|status of 50[34]/;
 
 const others = (...ids) => cluster.ids.filter((id) => !ids.includes(id));
 
-// isReady waits until the page has all that it needs without its node.
-const isReady = (page) => until('the page knows the other nodes and has all screens', () => page.evaluate(async (places) => {
-  const { session } = await import('/console/api.js');
-  const loaded = performance.getEntriesByType('resource').filter(({ responseEnd }) => responseEnd).map(({ name }) => name);
-  return session.roams && places.every((place) => loaded.some((name) => name.endsWith(`/screens/${place}.js`)));
-}, PLACES));
-
 test('a killed leader is told, and who leads then', async () => {
   const leader = await cluster.leader();
   const [node] = others(leader);
@@ -32,7 +25,7 @@ test('a killed leader is told, and who leads then', async () => {
     await sees(page, 'The cluster is healthy', `Node ${leader} leads.`, '3 of 3 voters respond. 1 more can fail.');
     await cluster.kill(leader);
     const next = await cluster.leader(leader);
-    await sees(page, 'The cluster works, with 1 warning', `Node ${next} has led since`, '2 of 3 voters respond. 0 more can fail.',
+    await sees(page, 'The cluster works, with 1 warning', `Node ${next} has led since`, '2 of 3 voters respond.', 'If one more node fails',
       `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'systemctl start kvorum', 'no response');
     assert.match(await page.title(), /with 1 warning/);
     await cluster.restart(leader);

@@ -202,7 +202,7 @@ test('a value of 1 MiB is shown part by part, edited and saved whole', async () 
   await cluster.put('large/bytes', bytes);
   await visit(cluster, '#/keys/large/text', async (page) => {
     const nodes = () => page.evaluate(() => document.querySelectorAll('*').length);
-    for (const [name, words] of [['text', 'line 0.'], ['json', '"line 1.'], ['bytes', '00000010']]) {
+    for (const [name, words] of [['text', 'line 0.'], ['json', '"line 1.'], ['bytes', '000010']]) {
       await go(page, `#/keys/large/${name}`);
       await sees(page, words, 'MiB');
       assert.ok((await nodes()) < 3_000, 'what nobody has asked for is not in the page');
@@ -242,7 +242,7 @@ test('a value that is no text is shown as what it is, and written from a file', 
     writeFileSync(file, Buffer.from([0, 255, 1, 254]));
     await (await page.$('input[type=file]')).uploadFile(file);
     await press(page, 'Save');
-    await sees(page, 'Saved', '00 ff 01 fe');
+    await sees(page, 'Saved', '00ff01fe');
     const { headers } = await cluster.call('GET', '/v1/kv/binary/pod');
     assert.equal(headers.get('x-kvorum-version'), '2');
     await control(page, 'button', 'Download').wait();

@@ -15,6 +15,7 @@ unpack_packages() {
 # install_browser: Chromium, node and the packages of npm.
 install_browser() {
     command -v chromium >/dev/null || install_system_packages chromium
+    command -v certutil >/dev/null || install_system_packages libnss3-tools
     command -v npm >/dev/null || install_system_packages nodejs npm
     PACKAGES=$CACHE_DIR/console-$(sha256sum "$CONSOLE_TESTS/package-lock.json" | cut -c 1-16)
     once "$PACKAGES" unpack_packages

@@ -39,12 +39,15 @@ test('the command that the console shows restores the moment that was picked', (
     const { windows, last_moment_ms: last } = (await cluster.must('GET', '/v1/backup/status')).data;
     return windows.length > 0 && last > windows.at(-1).to.time_ms + 2_000;
   });
+  await page.emulateTimezone('Asia/Kolkata');
   await page.reload();
   await sees(page, 'can be restored', `${archive} is`, 'No test restore yet');
   const to = await page.$eval('.plot .area', (area) => Number(/H([\d.]+)/.exec(area.getAttribute('d'))[1]));
   assert.ok(to > 500, `that time can be restored, too: ${to} of 600`);
   const [command] = await page.$$eval('.code pre', (all) => all.map(({ innerText }) => innerText));
-  assert.match(command, /^kvorum restore --from .* --at '\d{4}-/s);
+  assert.match(command, /^kvorum restore --from .* --at '\d{4}-[^']*\+05:30'/s);
+  const [written] = /(?<=--at ')[^.+]*/.exec(command);
+  await sees(page, `since ${written.slice(11)}, so the commands name that moment`);
   const folder = join(WORK, 'restored');
   const told = command.replace('/var/lib/kvorum', folder).replace(/^kvorum/, '"$0"');
   execFileSync('sh', ['-c', told, BINARY], { stdio: 'pipe', encoding: 'utf8' });
@@ -59,7 +62,7 @@ test('load tells how many calls went to which keys, through whichever node', asy
     for (let at = 0; at < reads; at += 1) await fetch(`http://${cluster.addr(1 + (at % 3))}/v1/kv/${prefix}x`);
   }
   await visit(cluster, '#/load', async (page) => {
-    await sees(page, 'from 3 of 3 nodes', 'load/a/', 'load/b/');
+    await sees(page, 'from 3 of 3 nodes', 'Node 1 has been counting since it started at', 'load/a/', 'load/b/');
     const sums = async () => Object.fromEntries(await page.$$eval('.heat li', (rows) => rows.map((row) => row.innerText.split('\n'))));
     const check = async (kind, a, b) => {
       await press(page, kind);

@@ -1,10 +1,11 @@
 // A console that may only read: it offers no change, and the nodes refuse those that a page tries all the same.
 
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { after, test } from 'node:test';
 
-import { PLACES, closeBrowser, go, press, sees, visit } from './browser.mjs';
-import { Cluster } from './cluster.mjs';
+import { PLACES, closeBrowser, go, press, sees, textOf, visit } from './browser.mjs';
+import { BINARY, Cluster } from './cluster.mjs';
 import { SCREENS, fill } from './sample.mjs';
 
 const cluster = await Cluster.start('read-only', { size: 1, flags: ['--console', 'read-only'] });
@@ -23,6 +24,17 @@ test('a console that may only read offers no change', () => visit(cluster, '', a
     const offered = await page.$$eval('button', (all) => all.map((node) => node.title || node.innerText));
     assert.deepEqual(offered.filter((words) => /edit|new|delete|revoke|restore this|save|grant/i.test(words) && !/^Show/.test(words)), []);
   }
+}));
+
+test('a console that may only read shows the command that undoes a deletion', () => visit(cluster, '#/keys', async (page) => {
+  await cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] });
+  await cluster.put('/registry/pods/newer', 'stays');
+  await go(page, '#/history');
+  await press(page, 'Review and undo', 'link');
+  await sees(page, 'To undo this, run:');
+  const command = await textOf(page, '.code pre');
+  execFileSync('sh', ['-c', `${command.replace(/^kvorum/, '"$0"')} --yes --endpoints ${cluster.endpoints}`, BINARY], { stdio: 'pipe' });
+  assert.equal((await cluster.must('GET', '/v1/kv?prefix=/registry/pods/&count_only=true')).data.count, 6);
 }));
 
 test('nodes refuse what a read-only page writes all the same', () => visit(cluster, '', async (page) => {

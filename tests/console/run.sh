@@ -5,7 +5,7 @@
 #   tests/console/run.sh BINARY [NAME...]
 #
 # NAME is that of a part, such as `keys`, and all are run unless one is given. CONSOLE_BASE_PORT is the port of loopback
-# below three that the nodes have. CONSOLE_FILES=1 takes the files of console/ from the repository instead of BINARY's.
+# below six that the nodes have. CONSOLE_FILES=1 takes the files of console/ from the repository instead of BINARY's.
 # ETCD_KEEP_WORK=1 leaves a picture of each page that failed.
 set -euo pipefail
 
@@ -23,15 +23,17 @@ declare -A PARTS=(
     [screens]='every screen shows what there is, in both schemes and languages and on a phone'
     [keyboard]='a key is found and changed without a pointer'
     [keys]='nobody overwrites another unseen, and no value is more than text'
+    [undo]='deletions are found and undone, and nobody loses newer work'
     [many_keys]='a million keys open at once'
     [live]='a pause, a filter and a killed node lose no change'
     [operations]='leases, backups and load'
     [users]='logins, users and roles'
     [read_only]='a console that may only read changes nothing'
     [failover]='an open page outlives the nodes'
+    [outage]='with TLS and users the page opens, keeps the last hour and needs no majority'
     [growth]='an open page does not grow'
 )
-ORDER=(screens keyboard keys many_keys live operations users read_only failover growth)
+ORDER=(screens keyboard keys undo many_keys live operations users read_only failover outage growth)
 
 chosen=("$@")
 ((${#chosen[@]} > 0)) || chosen=("${ORDER[@]}")
@@ -39,7 +41,7 @@ for name in "${chosen[@]}"; do [[ -v PARTS[$name] ]] || die "there is no part $n
 
 failed=0
 install_browser
-for port in 1 2 3; do require_free_port $((BASE_PORT + port)); done
+for port in 1 2 3 4 5 6; do require_free_port $((BASE_PORT + port)); done
 for name in "${chosen[@]}"; do
     part "${PARTS[$name]}" attend in_browser --test --test-reporter=spec "$CONSOLE_TESTS/$name.test.mjs" || failed=1
 done

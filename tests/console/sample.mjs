@@ -54,7 +54,7 @@ const SERVICES = ['cart', 'payment', 'index'];
 
 // RIVALS want these, the first of each has it.
 const RIVALS = {
-  'locks/nightly-report': ['', ''],
+  'locks/nightly-report': ['batch-1, pid 4127', ''],
   'elections/scheduler': ['scheduler-a', 'scheduler-b', 'scheduler-c'],
 };
 
@@ -99,7 +99,7 @@ export const SCREENS = {
   keys: ['#/keys/config/flags', 'checkout/', 'JSON', '"banner": true'],
   history: ['#/history/config/checkout/production.yaml', 'timeout: 2s', 'timeout: 5s', 'CHF'],
   live: ['#/live', 'Live from node', 'sessions/last-cleanup'],
-  leases: ['#/leases', 'locks/nightly-report', 'elections/scheduler', 'scheduler-a', 'services/cart/'],
+  leases: ['#/leases', 'locks/nightly-report', 'batch-1, pid 4127', 'elections/scheduler', 'scheduler-a', 'services/cart/'],
   users: ['#/users', 'anna', 'Every caller has to log in', 'keys that begin with config/checkout/'],
   backups: ['#/backups', 'can be restored', 'kvorum restore --from'],
   load: ['#/load', '/registry/pods/', 'config/checkout/'],

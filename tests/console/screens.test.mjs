@@ -6,7 +6,7 @@ import { readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { PHONE, PLACES, closeBrowser, control, faults, figure, press, sees, textOf, visit } from './browser.mjs';
+import { PHONE, PLACES, allowWriting, closeBrowser, control, faults, figure, go, press, sees, textOf, visit } from './browser.mjs';
 import { Cluster, WORK } from './cluster.mjs';
 import { LOGIN, SCREENS, WORDS, administer, fill } from './sample.mjs';
 
@@ -155,6 +155,35 @@ test('every trouble is told with the command that helps', () => visit(cluster, '
     return new Response(JSON.stringify(data), answer);
   };
 }` }));
+
+test('nothing is cut off, crowded or far apart', async () => {
+  await cluster.must('PUT', '/v1/kv/blob/random', new Uint8Array(64).fill(200), root);
+  await visit(cluster, '#/keys/blob/random', async (page) => {
+    const between = (upper, lower) => page.evaluate((...parts) => {
+      const [one, other] = parts.map((part) => document.querySelector(part).getBoundingClientRect());
+      return other.top - one.bottom;
+    }, upper, lower);
+    await sees(page, 'c8c8c8c8');
+    assert.ok(await page.$eval('.value', (node) => node.scrollWidth <= node.clientWidth), 'a hex dump fits');
+    await press(page, 'All keys', 'link');
+    await sees(page, 'config/');
+    await go(page, SCREENS.history[0]);
+    await allowWriting(page);
+    await sees(page, 'Restore this version');
+    assert.ok((await between('.diff button', '.diff pre')) >= 8);
+    await page.setViewport(PHONE);
+    await go(page, '#/keys/blob/random');
+    await sees(page, 'c8c8c8c8', /blob\/\s+random/);
+    assert.ok((await between('[role=treeitem]', 'h2.name')) < 40);
+  }, { before: asRoot });
+});
+
+test('the page names every script of the first screen, so that all are loaded at once', () => {
+  const read = (file) => readFileSync(new URL(`../../console/${file}`, import.meta.url), 'utf8');
+  const named = Array.from(read('index.html').matchAll(/"([\w/]+\.js)"/g), ([, file]) => file);
+  const needed = named.flatMap((file) => Array.from(read(file).matchAll(/ from '\.+\/(.*)'/g), ([, one]) => one));
+  assert.deepEqual(['screens/cluster.js', ...needed].filter((file) => !named.includes(file)), []);
+});
 
 test('the language and the colours that somebody chooses stay', () => visit(cluster, '#/cluster', async (page) => {
   await press(page, '中文');

@@ -1,24 +1,29 @@
 // Takes a picture of each screen in both schemes, into the folder `png` of CONSOLE_WORK.
 //
-// Load and backups of hours and days are told to the page in place of the node's answer, and its clock runs faster.
+// Figures, load and backups of hours and days are told to the page in place of the node's answer.
 
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { PLACES, closeBrowser, go, sees, visit } from './browser.mjs';
-import { Cluster, WORK, encode, sleep } from './cluster.mjs';
+import { PLACES, allowWriting, closeBrowser, go, press, sees, visit } from './browser.mjs';
+import { Cluster, WORK } from './cluster.mjs';
 import { LOGIN, SCREENS, administer, fill } from './sample.mjs';
 
-// A page is open for as many seconds until its charts are full.
-const [OPEN, SPEED] = [60, 10];
-
-// past has the page see an hour of load and two weeks of backups.
+// past has the page see an hour of figures and load, and two weeks of backups.
 function past() {
   const { fetch } = window;
   const minutes = Array.from({ length: 60 }, (_, at) => at);
   const wave = (least, most, turn) => minutes.map((at) => Math.round(least + (most - least) * (0.5 + 0.5 * Math.sin((at + turn) / 7)) * (0.8 + 0.2 * Math.sin(at * 9))));
   const burst = (from, to, many) => minutes.map((at) => (at >= from && at < to ? many + 13 * (at % 5) : 0));
   const told = {
+    '/v1/timeline': (data) => ({ ...data, steps: Array.from({ length: 360 }, (_, at) => {
+      const busy = (0.6 + 0.3 * Math.sin(at / 41) + 0.06 * Math.sin(at / 3.1) + 0.04 * Math.sin(at * 7)) * (at === 212 ? 0.4 : 1);
+      const nodes = at >= 212 && at < 231 ? [1, 3] : [1, 2, 3];
+      return { time_ms: (Math.floor(data.now_ms / 1e4) - 359 + at) * 1e4, nodes, ready: nodes, reads: 7_400 * busy, writes: 1_650 * busy,
+        write_us: [900 + 600 * busy, at === 212 ? 7_600 : 2_400 + 2_100 * busy], log_sync_us: [350 + 200 * busy, 900 + 900 * busy] };
+    }) }),
+    '/v1/members': (data) => ({ ...data, members: data.members.map((member) =>
+      ({ ...member, status: { ...member.status, uptime_seconds: member.id === 2 ? 1_290 : 2_012_000 } })) }),
     '/v1/load': (data) => ({ ...data, prefixes: [
       { prefix: '/registry/pods/', reads: wave(900, 4200, 0), writes: wave(40, 390, 3) },
       { prefix: '/registry/leases/', reads: wave(300, 340, 5), writes: wave(290, 320, 5) },
@@ -43,12 +48,6 @@ function past() {
   };
 }
 
-function hasten(speed) {
-  const [begun, now, later] = [Date.now(), Date.now, setTimeout];
-  Date.now = () => begun + speed * (now() - begun);
-  window.setTimeout = (act, pause, ...given) => later(act, pause / speed, ...given);
-}
-
 const cluster = await Cluster.start('pictures', { flags: ['--backup-to', join(WORK, 'archive'), '--backup-interval-seconds', '1', '--console', 'full'] });
 await fill(cluster, 1_100);
 await administer(cluster);
@@ -56,17 +55,7 @@ const [name, password] = LOGIN;
 const { data: { token } } = await cluster.must('POST', '/v3/auth/authenticate', { name, password });
 const login = { Authorization: `Bearer ${token}` };
 
-// Clients that read and write more at some times than at others.
-let isBusy = true;
 const SESSIONS = ['anna', 'ben', 'chloe', 'david', 'emma', 'finn'];
-const clients = Array.from({ length: 48 }, async (_, client) => {
-  for (let at = 0; isBusy; at += 1) {
-    const share = 0.55 + 0.45 * Math.sin(Date.now() / 3_500);
-    if (client / 48 > share) await sleep(20);
-    else if (at % 4) await cluster.call('GET', `/v1/kv/${encode('config/flags')}`, undefined, login);
-    else await cluster.call('PUT', `/v1/kv/sessions/${SESSIONS[at % 6]}`, JSON.stringify({ user: SESSIONS[at % 6], seen: at }), login);
-  }
-});
 
 const folder = join(WORK, 'png');
 mkdirSync(folder);
@@ -79,16 +68,8 @@ async function take(page, place) {
 }
 
 const asRoot = `sessionStorage.setItem('user', 'root'); sessionStorage.setItem('token', ${JSON.stringify(token)});`;
-await visit(cluster, '#/cluster', async (page) => {
-  await sees(page, 'The cluster is healthy');
-  await sleep(OPEN * 1_000);
-  await take(page, 'cluster');
-}, { before: `${asRoot}(${hasten})(${SPEED})` });
-isBusy = false;
-await Promise.all(clients);
-
 await visit(cluster, '#/keys', async (page) => {
-  for (const place of PLACES.slice(1)) {
+  for (const place of PLACES) {
     const [hash, ...words] = SCREENS[place];
     await go(page, hash);
     if (place === 'live') {
@@ -98,6 +79,8 @@ await visit(cluster, '#/keys', async (page) => {
       await cluster.must('DELETE', '/v1/kv/sessions/ben', undefined, login);
       await cluster.must('PUT', '/v1/kv/sessions/last-cleanup', '2026-02-12T04:00:05Z', login);
     }
+    // The charts stand below the nodes.
+    await page.setViewport({ width: 1280, height: place === 'cluster' ? 1160 : 800 });
     await sees(page, ...words);
     if (place === 'keys') {
       // A tree as one comes to it, down to a key.
@@ -122,6 +105,13 @@ await visit(cluster, '#/keys', async (page) => {
     await page.evaluate(() => document.activeElement.blur());
     await take(page, place);
   }
+  await cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix: '/registry/pods/' } }] }, login);
+  await cluster.must('PUT', '/v1/kv//registry/pods/search/index-1', '{}', login);
+  await go(page, '#/history');
+  await allowWriting(page);
+  await press(page, 'Review and undo', 'link');
+  await sees(page, 'Undo 4 changes');
+  await take(page, 'undo');
 }, { before: `${asRoot}(${past})()` });
 await closeBrowser();
 await cluster.stop();

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 
-import { allowWriting, closeBrowser, fill, misses, press, sees, visit } from './browser.mjs';
+import { allowWriting, closeBrowser, fill, go, logIn, misses, press, sees, visit } from './browser.mjs';
 import { Cluster, until } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
@@ -16,13 +16,6 @@ after(() => cluster.stop());
 
 // The browser notes each refusal.
 const expects = /status of 40[013]/;
-
-async function logIn(page, name, password) {
-  await sees(page, 'User name');
-  await fill(page, 'input[name=name]', name);
-  await fill(page, 'input[name=password]', password);
-  await page.locator('dialog button.main').click();
-}
 
 // ask answers the form's question.
 async function ask(page, user, right, extent, key) {
@@ -110,13 +103,48 @@ test('somebody with few rights is shown these, and refused the rest', () => visi
   await logIn(page, 'deploy', 'red-lighthouse');
   await sees(page, 'You see only yourself; root sees everybody.', 'deploy');
   await misses(page, 'anna');
-  await page.evaluate(() => location.assign('#/keys'));
-  await sees(page, 'You may read only some of the keys.');
-  await fill(page, '[type=search]', 'config/checkout/');
+  await go(page, '#/keys');
+  await sees(page, 'You may read only these keys:', '/registry/');
+  await press(page, 'config/checkout/', 'link');
   await sees(page, 'production.yaml');
-  await page.evaluate(() => location.assign('#/keys/config/flags'));
-  await sees(page, 'The user has no right to do this');
+  await go(page, '#/keys/config/flags');
+  await sees(page, 'You do not have permission to do this');
+  await go(page, '#/live');
+  await sees(page, 'You may read only these keys:');
+  await press(page, '/registry/', 'link');
+  await sees(page, 'Live from node');
 }, { expects }));
+
+test('a user is told what is there for them, and never that there is nothing', async () => {
+  const tokenOf = async (name, password) => ({ Authorization: `Bearer ${(await cluster.must('POST', '/v3/auth/authenticate', { name, password })).data.token}` });
+  const root = await tokenOf(...sample.LOGIN);
+  for (const [path, body] of [['role/add', { name: 'late' }], ['user/add', { name: 'bob', password: 'b' }], ['user/grant', { user: 'bob', role: 'late' }],
+    ['role/grant', { name: 'late', perm: { permType: 'READ', key: btoa('invoices/5'), range_end: btoa('invoices/8') } }]]) {
+    await cluster.must('POST', `/v3/auth/${path}`, body, root);
+  }
+  await cluster.must('DELETE', '/v1/kv/sessions/last-cleanup', undefined, root);
+  const { data: seen } = await cluster.must('GET', '/v1/auth/rules', undefined, await tokenOf('bob', 'b'));
+  assert.deepEqual([seen.all, seen.users, Object.keys(seen.roles)], [false, { bob: ['late'] }, ['late']]);
+  await visit(cluster, '#/load', async (page) => {
+    await logIn(page, 'bob', 'b');
+    await sees(page, 'No reads or writes that you may see');
+    await go(page, '#/leases');
+    await sees(page, 'No leases on the keys that you may read');
+    await go(page, '#/history');
+    await sees(page, 'No deleted keys that you may read');
+
+    const { data: { id } } = await cluster.must('POST', '/v1/leases', { ttl: 300 }, root);
+    for (const at of [4, 5, 6, 7, 8]) await cluster.must('PUT', `/v1/kv/invoices/${at}${at === 6 ? `?lease=${id}` : ''}`, 'x', root);
+    await go(page, '#/keys');
+    await press(page, 'invoices/5 … invoices/8', 'link');
+    await sees(page, /invoices\/\s+5\s+6\s+7(?!\s+8)/);
+    await go(page, '#/leases');
+    await sees(page, `${id}`, 'invoices/6');
+    await cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix: 'invoices/' } }] }, root);
+    await go(page, '#/history');
+    await sees(page, 'invoices/ · 3 keys', 'invoices/5, invoices/6, invoices/7');
+  }, { expects });
+});
 
 test('a login is good at the other nodes when its own is killed', () => visit(cluster, '#/keys', async (page) => {
   await logIn(page, ...sample.LOGIN);

@@ -1,0 +1,107 @@
+// Deletions that are found without their names, two moments side by side, and the button that undoes what happened between.
+
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+
+import { PHONE, allowWriting, closeBrowser, faults, fill, go, misses, press, sees, textOf, visit } from './browser.mjs';
+import { Cluster, until } from './cluster.mjs';
+
+const cluster = await Cluster.start('undo', { size: 1, flags: ['--console', 'full'] });
+
+after(closeBrowser);
+after(() => cluster.stop());
+
+const revision = async () => (await cluster.must('GET', '/v1/status')).data.revision;
+const remove = (prefix) => cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix } }] });
+const putMany = (prefix, length) => cluster.must('POST', '/v1/batch',
+  { operations: Array.from({ length }, (_, at) => ({ put: { key: `${prefix}${at}`, value: `was ${at}` } })) });
+
+test('empty screens say how to begin', () => visit(cluster, '#/keys', async (page) => {
+  await sees(page, 'No keys yet', 'kvorum put greeting hello');
+  await go(page, '#/history');
+  await sees(page, 'No deleted keys', 'kvorum history KEY');
+}));
+
+test('a deleted prefix is found and comes back, except for what others have written since', async () => {
+  await putMany('shop/prices/', 100);
+  await cluster.must('PUT', '/v1/kv/shop/prices/%FF', new Uint8Array([255, 0]));
+  await remove('shop/');
+  await cluster.put('shop/prices/1', 'written before the page looks');
+  await visit(cluster, '#/history', async (page) => {
+    await sees(page, 'Recently deleted', 'shop/prices/ · 101 keys');
+    await press(page, 'Review and undo', 'link');
+    await sees(page, 'changed again since, and left alone', 'turn writing on', /kvorum undo shop\/prices\/ --since \d+/);
+    await page.locator('summary').click();
+    await sees(page, 'was 0');
+    assert.deepEqual(await faults(page), []);
+    await allowWriting(page);
+    await press(page, 'Undo 100 changes');
+    await cluster.put('shop/prices/2', 'written while the page asks');
+    await press(page, 'Undo');
+    await sees(page, '99 changes were undone. Left alone because somebody has changed them: 1.', 'already undone');
+    await misses(page, 'Undo 100 changes');
+  });
+  const { items } = (await cluster.must('GET', '/v1/kv?prefix=shop/')).data;
+  assert.deepEqual(items.filter(({ value }) => !value?.startsWith('was ')).map(({ value, value_base64: bytes }) => value ?? bytes),
+    ['written before the page looks', 'written while the page asks', '/wA=']);
+  assert.equal(items.length, 101);
+});
+
+test('two moments are compared, and undone with the leases that still live', async () => {
+  const [lives, ends] = [await cluster.lease(300), await cluster.lease(300)];
+  await cluster.put('app/changed', 'old', `?lease=${lives}`);
+  await cluster.put('app/expired', 'old', `?lease=${ends}`);
+  await cluster.put('app/same', 'old');
+  const from = await revision();
+  for (const [key, value] of [['app/changed', 'new'], ['app/created', 'new'], ['app/same', 'old'], ['other', 'new']]) await cluster.put(key, value);
+  await cluster.must('DELETE', `/v1/leases/${ends}`);
+  await visit(cluster, '#/history', async (page) => {
+    await allowWriting(page);
+    await fill(page, '[name=start]', 'app/');
+    await fill(page, '[name=from]', `${from}`);
+    await press(page, 'Compare');
+    await sees(page, 'Undo 2 changes', 'created since, and left alone');
+    await page.locator('[name=exact]').click();
+    await press(page, 'Compare');
+    await sees(page, 'Undo 3 changes');
+    assert.match(await textOf(page, '.differences'), /^changed\sapp\/changed\s+created\sapp\/created\s+deleted\sapp\/expired\s*$/);
+    await press(page, 'Undo 3 changes');
+    await sees(page, 'did not exist then are deleted: 1', 'never expire: 1');
+    await press(page, 'Undo');
+    await sees(page, '3 changes were undone.', 'No keys differ');
+  }, { expects: /status of 404/ });
+  const { items } = (await cluster.must('GET', '/v1/kv?prefix=app/')).data;
+  assert.deepEqual(items.map(({ key, value, lease }) => [key, value, lease]),
+    [['app/changed', 'old', lives], ['app/expired', 'old', undefined], ['app/same', 'old', undefined]]);
+  assert.equal(await cluster.get('other'), 'new');
+});
+
+test('a time names its revision, and one before the history is compared but not undone', async () => {
+  await cluster.put('timed', 'old');
+  const from = await revision();
+  const noted = await until('the node has noted it', async () => (await cluster.must('GET', `/v1/moments?revision=${from}`)).data.time_ms);
+  await cluster.put('timed', 'new');
+  await visit(cluster, `#/history?prefix=timed&from=${new Date(noted).toISOString()}`, async (page) => {
+    await allowWriting(page);
+    await sees(page, `From revision ${from} `, 'Undo 1 change');
+    await go(page, '#/history?prefix=timed&from=2d&exact');
+    await sees(page, 'The history starts at revision 1', /created\stimed/);
+    assert.doesNotMatch(await textOf(page), /Undo \d|kvorum undo/);
+    await go(page, '#/history?from=soon');
+    await sees(page, '“soon” is neither a revision nor a time.');
+  });
+});
+
+test('more keys than a page holds are left to the command', async () => {
+  await putMany("it's many/", 1_001);
+  await remove("it's many/");
+  await visit(cluster, '#/history', async (page) => {
+    await allowWriting(page);
+    await sees(page, '1,001 keys');
+    await press(page, 'Review and undo', 'link');
+    await sees(page, 'Too much has changed', "kvorum undo 'it'\\''s many/' --since");
+    assert.doesNotMatch(await textOf(page), /Undo \d/);
+    await page.setViewport({ width: PHONE.width, height: PHONE.height });
+    assert.equal(await page.evaluate(() => document.scrollingElement.scrollWidth), PHONE.width);
+  });
+});
