@@ -60,22 +60,22 @@ pub struct Recap {
     pub next: Option<i64>,
 }
 
-impl Store {
+impl RecapQuery {
     /// Tells which keys recent revisions changed, leaving out those that are not `is_told`.
     ///
     /// # Errors
     /// `Stopped` by the `meter`, and when the storage fails.
-    pub fn recap(
+    pub fn read(
         &self,
-        query: &RecapQuery,
+        store: &Store,
         is_told: impl Fn(&Bytes) -> bool,
         meter: &Meter<'_>,
     ) -> Result<Recap, ReadError> {
-        let view = View::new(&self.shared)?;
+        let view = View::new(&store.shared)?;
         let (revision, oldest) = (view.head.revision, view.head.oldest());
         let mut page = Recap { revision, oldest, items: Vec::new(), next: None };
-        let first = query.after.clamp(oldest, revision) + 1;
-        let before = query.before.unwrap_or(i64::MAX).clamp(first, revision + 1);
+        let first = self.after.clamp(oldest, revision) + 1;
+        let before = self.before.unwrap_or(i64::MAX).clamp(first, revision + 1);
         if first == before {
             return Ok(page);
         }
@@ -85,15 +85,14 @@ impl Store {
         let (mut at, mut seen, mut bytes) = (before, 0, 0);
         while let Some((position, stored)) = changes.entry() {
             let Change { main, kind, key, .. } = Change::decode(position, stored).map_err(corrupt_change)?;
-            let is_full = seen >= LOOKED_AT || page.items.len() >= query.limit || bytes >= query.max_bytes;
+            let is_full = seen >= LOOKED_AT || page.items.len() >= self.limit || bytes >= self.max_bytes;
             if main != at && is_full {
                 page.next = Some(at);
                 break;
             }
             meter.count(stored.len())?;
             (at, seen) = (main, seen + 1);
-            let is_wanted =
-                (kind == ChangeKind::Delete || !query.deletions) && key.starts_with(&query.prefix);
+            let is_wanted = (kind == ChangeKind::Delete || !self.deletions) && key.starts_with(&self.prefix);
             if is_wanted && is_told(&key) {
                 if page.items.last().is_none_or(|last| last.revision != main) {
                     bytes += key.len();
@@ -107,7 +106,7 @@ impl Store {
                 let item = page.items.last_mut().expect("the revision has an item by now");
                 item.count += 1;
                 item.prefix.truncate(item.prefix.iter().zip(&key).take_while(|(a, b)| a == b).count());
-                if item.keys.len() < query.names && bytes < query.max_bytes {
+                if item.keys.len() < self.names && bytes < self.max_bytes {
                     bytes += key.len();
                     item.keys.push(key);
                 }

@@ -73,7 +73,7 @@ impl Caller {
         let rules = node.store.rules_now();
         let read = move |store: &Store, meter: &Meter<'_>| {
             let may_read = |key: &Bytes| rules.judge_reading(&author, &KeyRange::One(key.clone())).is_none();
-            store.recap(&query, may_read, meter)
+            query.read(store, may_read, meter)
         };
         let page = node.scan(self.holder(), self.deadline(), read).await?;
         let moments = &self.service.backups.moments;
