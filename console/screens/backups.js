@@ -49,11 +49,11 @@ function zoneOf(ms) {
 
 // commands restore everything, and some keys, of the last day out of the cluster itself.
 function commands({ target, cluster_id: cluster }, ms, prefix, now) {
-  const [begin, next] = ['kvorum restore', ' \\\n  '];
-  const from = `--from ${quoted(nameOf(target))}${next}--cluster ${cluster}`;
-  const at = `--at '${localOf(ms).replace('.000', '')}${zoneOf(ms)}'`;
-  return [`${begin} ${from} ${at}${next}--data-dir /var/lib/kvorum`,
-    `${begin} --prefix ${quoted(nameOf(prefix || 'PREFIX'))}${next}${now - ms < DAY ? '' : `${from} `}${at}`];
+  const next = ' \\\n  ';
+  const archive = `${quoted(nameOf(target))}${next}--cluster ${cluster} `;
+  const at = `'${localOf(ms).replace('.000', '')}${zoneOf(ms)}'`;
+  return [`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`,
+    `kvorum undo ${quoted(nameOf(prefix || 'PREFIX'))} ${now - ms < DAY ? '' : `--archive ${archive}`}--since ${at}`];
 }
 
 export function show(place, { root, title, signal }) {

@@ -52,7 +52,7 @@ test('the command that the console shows restores the moment that was picked', (
   const told = command.replace('/var/lib/kvorum', folder).replace(/^kvorum/, '"$0"');
   execFileSync('sh', ['-c', told, BINARY], { stdio: 'pipe', encoding: 'utf8' });
   assert.ok(existsSync(folder));
-  assert.match(await textOf(page), /kvorum restore --prefix PREFIX \\\s+--at/);
+  assert.match(await textOf(page), /kvorum undo PREFIX --since '\d{4}-/);
 }));
 
 test('load tells how many calls went to which keys, through whichever node', async () => {
