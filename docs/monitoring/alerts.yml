@@ -1,11 +1,13 @@
-# Alerting rules for Prometheus. What each means and what to do first is in
-# docs/monitoring.md, "Alerts"; they are tested by tests/monitoring/alerts.yml.
+# Alerting rules for Prometheus, tested by tests/monitoring/alerts.yml.
 #
-# They expect the HTTP port of every node to be scraped, by one job for each cluster whose
-# name begins with `kvorum`.
+# They expect one scrape job for each cluster, with a name that begins with `kvorum`, which reads
+# the HTTP port of every node.
 #
-# critical: the cluster does not do its work, or soon will not; wake somebody up.
-# warning:  it does, and somebody should look at it during the day.
+# Each runbook_url points to the manual as the Debian package installs it. "Alerts" in
+# docs/monitoring.md has the command that points them to your own copy.
+#
+# critical: the cluster is not doing its work, or soon won't be; wake somebody up.
+# warning:  it is working, and somebody should take a look during the day.
 
 groups:
   - name: kvorum
@@ -17,10 +19,25 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Cluster {{ $labels.job }} does not serve.
+          summary: Cluster {{ $labels.job }} is unavailable.
           description: >-
-            No node of {{ $labels.job }} answers writes or linearizable reads. A majority of the
-            voters must run and reach each other: `kvorum status` names those that are missing.
+            No node of {{ $labels.job }} answers writes or linearizable reads. A majority of the voters
+            must be running and able to reach each other: `kvorum status` names the missing ones.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
+
+      - alert: KvorumNoFailureToSpare
+        expr: |
+          sum by (job) (kvorum_ready * kvorum_raft_is_voter)
+            == floor(max by (job) (kvorum_ready * kvorum_raft_voters > 2) / 2) + 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The next failure stops cluster {{ $labels.job }}.
+          description: >-
+            Only {{ $value }} voters are ready, which is just a majority. `kvorum status` names the
+            others: start or replace them, and restart nothing else until then.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnofailuretospare
 
       - alert: KvorumWritesRefused
         expr: max by (job) (kvorum_alarms) > 0
@@ -30,8 +47,9 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} refuses writes.
           description: >-
-            An alarm is raised: NOSPACE refuses what adds data, CORRUPT every read and write.
-            `kvorum status` names it and the member.
+            An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads and
+            writes. `kvorum status` names the alarm and the member.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesrefused
 
       - alert: KvorumWritesFail
         expr: |
@@ -43,8 +61,9 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the writes to {{ $labels.job }} fail."
           description: >-
-            The writes were in order, and the cluster did not carry them out or does not know
-            whether it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+            The writes were valid, but the cluster did not carry them out or does not know whether it
+            did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesfail
 
       - alert: KvorumDataDamaged
         expr: max by (job, instance) (kvorum_data_damaged > 0 or kvorum_data_differs > 0)
@@ -52,10 +71,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Data of {{ $labels.job }} is damaged, by the word of node {{ $labels.instance }}.
+          summary: Node {{ $labels.instance }} reports damaged data in {{ $labels.job }}.
           description: >-
-            A node's data is damaged and is not sent anew by itself, or members hold different data and
-            no majority says which is right. `kvorum status` names the node and what is in the way.
+            A node's data is damaged and can't be repaired automatically, or members hold different data
+            and no majority says which is right. `kvorum status` names the node and the obstacle.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatadamaged
 
       - alert: KvorumDataRebuilt
         expr: time() - (kvorum_data_rebuilt_timestamp_seconds > 0) < 86400
@@ -64,8 +84,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} had damaged data.
           description: >-
-            It found that itself, and the others have sent it everything anew. The next time may be
-            worse: look at the disk and the memory of that machine.
+            It found the damage itself and has been repaired. The next time may be worse: check the disk
+            and the memory of that machine.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatarebuilt
 
       - alert: KvorumNodeDown
         expr: up{job=~"kvorum.*"} == 0
@@ -75,8 +96,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} is down.
           description: >-
-            It can't be scraped. The cluster stands fewer failures until it is back. Look at the
-            end of its log; replace it if its disk is lost.
+            It can't be scraped. The cluster survives fewer failures until it is back. Read the end of
+            its log, and replace it if its disk is lost.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodedown
 
       - alert: KvorumNodeNotReady
         expr: kvorum_ready == 0
@@ -84,10 +106,11 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} runs and does not serve.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} is running but not ready.
           description: >-
-            It is cut off from the leader, was removed from the cluster, or does not catch up.
-            `GET /ready` of the node says which.
+            It is cut off from the leader, was removed from the cluster, or can't catch up. `GET /ready`
+            on the node says which.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodenotready
 
       - alert: KvorumRestarts
         expr: changes(process_start_time_seconds{job=~"kvorum.*"}[30m]) > 2
@@ -96,8 +119,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} started {{ $value }} times in half an hour.
           description: >-
-            Something ends it again and again. The last lines of its log before each start say
-            what; without any, look whether the system ran out of memory.
+            Something keeps stopping it. The last lines of its log before each start say what; if there
+            are none, check whether the system ran out of memory.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumrestarts
 
       - alert: KvorumLeaderChanges
         expr: max by (job) (increase(kvorum_raft_leader_changes_total[15m])) >= 4
@@ -107,8 +131,9 @@ groups:
         annotations:
           summary: The leader of {{ $labels.job }} changes often.
           description: >-
-            {{ $value | humanize }} leaders in 15 minutes. Writes wait during each election. Slow
-            disks, a slow or lossy network and busy machines make leaders look lost.
+            {{ $value | humanize }} leaders in 15 minutes. Writes wait during each election. Slow disks,
+            a slow or lossy network and busy machines all make a leader look dead.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumleaderchanges
 
       - alert: KvorumSlowDisk
         expr: |
@@ -119,9 +144,10 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is slow.
           description: >-
-            One sync of the log in a hundred takes longer than {{ $value | humanizeDuration }}.
-            Every write waits for syncs on a majority, and a slow leader loses its leadership.
-            Look for others that write to the same disk.
+            One log sync in a hundred takes longer than {{ $value | humanizeDuration }}. Every write
+            waits for syncs on a majority, and a slow leader loses its leadership. Look for other
+            programs that write to the same disk.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowdisk
 
       - alert: KvorumSlowWrites
         expr: |
@@ -132,8 +158,9 @@ groups:
         annotations:
           summary: Writes to {{ $labels.job }} are slow.
           description: >-
-            One write in a hundred takes longer than {{ $value | humanizeDuration }}. The syncs
-            of the log, the round trips between nodes and the time to apply say which part does.
+            One write in a hundred takes longer than {{ $value | humanizeDuration }}. The dashboard
+            shows where the time goes: log syncs, round trips between nodes, or applying.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowwrites
 
       - alert: KvorumSlowNetwork
         expr: |
@@ -142,26 +169,37 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The way between nodes of {{ $labels.job }} is slow.
+          summary: The network between nodes of {{ $labels.job }} is slow.
           description: >-
-            One heartbeat in a hundred from {{ $labels.instance }} to node {{ $labels.peer }}
-            takes longer than {{ $value | humanizeDuration }}. If they are far apart on purpose,
-            raise the times for heartbeats and elections, and this limit.
+            One heartbeat in a hundred from {{ $labels.instance }} to node {{ $labels.peer }} takes
+            longer than {{ $value | humanizeDuration }}. If they are far apart on purpose, raise the
+            heartbeat interval, the election timeouts and this limit.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslownetwork
+
+      - alert: KvorumDiskNearlyFull
+        expr: kvorum_disk_free_bytes < 2 * kvorum_disk_reserve_bytes
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is nearly full.
+          description: >-
+            Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
+            writes that add data. Delete and compact, or enlarge the disk.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdisknearlyfull
 
       - alert: KvorumDiskFills
-        expr: |
-          (predict_linear(kvorum_disk_free_bytes[6h], 86400) < kvorum_disk_reserve_bytes)
-            or (kvorum_disk_free_bytes < 2 * kvorum_disk_reserve_bytes)
+        expr: predict_linear(kvorum_disk_free_bytes[6h], 86400) < kvorum_disk_reserve_bytes
         for: 30m
         labels:
           severity: warning
         annotations:
           summary: The disk of node {{ $labels.instance }} of {{ $labels.job }} is filling up.
           description: >-
-            Within a day, or with little more than there is now, its reserve will be touched, and the
-            cluster refuses what adds data. Compact old revisions, keep less history
-            (auto_compaction_retention), delete, or give the node a larger disk. All nodes hold the same
-            data.
+            At this rate it reaches its reserve within a day, and the cluster then refuses writes that
+            add data. Compact old revisions, keep less history (auto_compaction_retention), delete keys,
+            or enlarge the disk. All nodes hold the same data.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdiskfills
 
       - alert: KvorumConnectionsRefused
         expr: increase(kvorum_connections_refused_total[5m]) > 0
@@ -171,8 +209,9 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} of {{ $labels.job }} refuses connections.
           description: >-
-            Clients have taken all places that the limit on open files leaves. Raise `ulimit -n`, or
-            find the clients that open connections and do not use them.
+            Clients have used up the connections that the limit on open files allows. Raise `ulimit -n`,
+            or find the clients that open connections and do not use them.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconnectionsrefused
 
       - alert: KvorumOverloaded
         expr: |
@@ -185,8 +224,9 @@ groups:
           description: >-
             Some calls are refused so that others are served; the reason is {{ $labels.reason }}. With
             "share", one caller asks for most, and the refusals name it; with "time", writes arrive
-            faster than they are answered; with "places", there are very many callers. The manual
-            lists all of them under "Overload".
+            faster than they are answered; with "places", there are very many callers. The manual lists
+            all of them under "Overload".
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumoverloaded
 
       - alert: KvorumCertificateEnds
         expr: min by (job, instance, party, owner) (kvorum_tls_certificate_expiry_seconds) < 14 * 86400
@@ -194,11 +234,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A certificate on node {{ $labels.instance }} of {{ $labels.job }} ends soon.
+          summary: A certificate on node {{ $labels.instance }} of {{ $labels.job }} expires soon.
           description: >-
-            It ends in {{ $value | humanizeDuration }}; it is that of the {{ $labels.owner }}, for
-            {{ $labels.party }}. Others stop talking to the node then. Replace the file: the node
-            takes it up without a restart.
+            The {{ $labels.owner }} certificate for {{ $labels.party }} expires in
+            {{ $value | humanizeDuration }}, and nobody connects to the node after that. Replace the
+            file: the node picks it up without a restart.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumcertificateends
 
       - alert: KvorumBackupLate
         expr: min by (job) (kvorum_backup_lag_seconds) > 300
@@ -208,8 +249,9 @@ groups:
         annotations:
           summary: The archive of {{ $labels.job }} is late.
           description: >-
-            The writes of the last {{ $value | humanizeDuration }} are in no archive, and would be lost
-            with the cluster. `kvorum backup status` says why, and what to do.
+            The writes of the last {{ $value | humanizeDuration }} are not archived yet, and would be
+            lost with the cluster. `kvorum backup status` says why, and what to do.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackuplate
 
       - alert: KvorumBackupFault
         expr: max by (job) (kvorum_backup_fault) > 0
@@ -219,8 +261,9 @@ groups:
         annotations:
           summary: Something is wrong with the archive of {{ $labels.job }}.
           description: >-
-            The target can't be used as it should, or another cluster with the same id archives there.
-            That stays until somebody mends it. `kvorum backup status` says what to do.
+            The target doesn't work as it should, or another cluster with the same id archives there.
+            This won't clear by itself. `kvorum backup status` says what to do.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupfault
 
       - alert: KvorumBackupUnproven
         expr: |
@@ -232,6 +275,7 @@ groups:
         annotations:
           summary: The archive of {{ $labels.job }} is not proven.
           description: >-
-            The last test restore failed, or there has been none for two days: the archive may be of no
-            use. `kvorum backup status` says which. Store a backup with `kvorum backup create` until it
-            is mended.
+            The last test restore failed, or there has been none for two days, so the archive may be
+            useless. `kvorum backup status` says which. Take backups with `kvorum backup create` until
+            it is fixed.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven

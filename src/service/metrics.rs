@@ -173,6 +173,8 @@ impl Service {
         );
         let changes = self.consensus.counters.leader_changes.get();
         out.counter("raft_leader_changes", "Leaders that this node saw begin", changes);
+        let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+        out.gauge("raft_is_voter", "Whether this node has a vote (0 or 1)", is_voter);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
         out.gauge("raft_last_log_index", "Index of the last log entry", metrics.last_log_index.unwrap_or(0));
         out.gauge(

@@ -70,10 +70,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum, instance: n3 }
             exp_annotations:
-              summary: Data of kvorum is damaged, by the word of node n3.
+              summary: Node n3 reports damaged data in kvorum.
               description: >-
-                A node's data is damaged and is not sent anew by itself, or members hold different data and
-                no majority says which is right. `kvorum status` names the node and what is in the way.
+                A node's data is damaged and can't be repaired automatically, or members hold different
+                data and no majority says which is right. `kvorum status` names the node and the
+                obstacle.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatadamaged
       - eval_time: 10m
         alertname: KvorumDataRebuilt
         exp_alerts:
@@ -81,8 +83,9 @@ tests:
             exp_annotations:
               summary: Node n2 of kvorum had damaged data.
               description: >-
-                It found that itself, and the others have sent it everything anew. The next time may be
-                worse: look at the disk and the memory of that machine.
+                It found the damage itself and has been repaired. The next time may be worse: check the
+                disk and the memory of that machine.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatarebuilt
 
   - name: one of three nodes is lost, and the cluster serves
     interval: 30s
@@ -109,8 +112,52 @@ tests:
             exp_annotations:
               summary: Node n3 of kvorum is down.
               description: >-
-                It can't be scraped. The cluster stands fewer failures until it is back. Look at the
-                end of its log; replace it if its disk is lost.
+                It can't be scraped. The cluster survives fewer failures until it is back. Read the end
+                of its log, and replace it if its disk is lost.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodedown
+
+  - name: the next failure stops the cluster
+    interval: 30s
+    input_series:
+      # Two of three voters, and a learner that doesn't count.
+      - { series: 'kvorum_ready{job="kvorum-a", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-a", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-a", instance="n1"}', values: '3x20' }
+      - { series: 'kvorum_ready{job="kvorum-a", instance="n2"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-a", instance="n2"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-a", instance="n2"}', values: '3x20' }
+      - { series: 'kvorum_ready{job="kvorum-a", instance="n3"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-a", instance="n3"}', values: '0x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-a", instance="n3"}', values: '3x20' }
+      # Three of three. A node that was removed still believes in five.
+      - { series: 'kvorum_ready{job="kvorum-b", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n1"}', values: '3x20' }
+      - { series: 'kvorum_ready{job="kvorum-b", instance="n2"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n2"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n2"}', values: '3x20' }
+      - { series: 'kvorum_ready{job="kvorum-b", instance="n3"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n3"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n3"}', values: '3x20' }
+      - { series: 'kvorum_ready{job="kvorum-b", instance="n4"}', values: '0x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-b", instance="n4"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-b", instance="n4"}', values: '5x20' }
+      # A cluster of one never had any to spare.
+      - { series: 'kvorum_ready{job="kvorum-c", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_is_voter{job="kvorum-c", instance="n1"}', values: '1x20' }
+      - { series: 'kvorum_raft_voters{job="kvorum-c", instance="n1"}', values: '1x20' }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KvorumNoFailureToSpare }
+      - eval_time: 6m
+        alertname: KvorumNoFailureToSpare
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kvorum-a }
+            exp_annotations:
+              summary: The next failure stops cluster kvorum-a.
+              description: >-
+                Only 2 voters are ready, which is just a majority. `kvorum status` names the others:
+                start or replace them, and restart nothing else until then.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnofailuretospare
 
   - name: the majority is lost, and the node that is left knows it
     interval: 30s
@@ -127,19 +174,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum-orders }
             exp_annotations:
-              summary: Cluster kvorum-orders does not serve.
+              summary: Cluster kvorum-orders is unavailable.
               description: >-
-                No node of kvorum-orders answers writes or linearizable reads. A majority of the
-                voters must run and reach each other: `kvorum status` names those that are missing.
+                No node of kvorum-orders answers writes or linearizable reads. A majority of the voters
+                must be running and able to reach each other: `kvorum status` names the missing ones.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
       - eval_time: 9m
         alertname: KvorumNodeNotReady
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum-orders, instance: n1 }
             exp_annotations:
-              summary: Node n1 of kvorum-orders runs and does not serve.
+              summary: Node n1 of kvorum-orders is running but not ready.
               description: >-
-                It is cut off from the leader, was removed from the cluster, or does not catch up.
-                `GET /ready` of the node says which.
+                It is cut off from the leader, was removed from the cluster, or can't catch up.
+                `GET /ready` on the node says which.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodenotready
 
   - name: all nodes are gone, with all that they told
     interval: 30s
@@ -154,10 +203,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
-              summary: Cluster kvorum does not serve.
+              summary: Cluster kvorum is unavailable.
               description: >-
-                No node of kvorum answers writes or linearizable reads. A majority of the
-                voters must run and reach each other: `kvorum status` names those that are missing.
+                No node of kvorum answers writes or linearizable reads. A majority of the voters must be
+                running and able to reach each other: `kvorum status` names the missing ones.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
 
   - name: writes are refused or fail
     interval: 30s
@@ -176,17 +226,19 @@ tests:
             exp_annotations:
               summary: Cluster kvorum refuses writes.
               description: >-
-                An alarm is raised: NOSPACE refuses what adds data, CORRUPT every read and write.
-                `kvorum status` names it and the member.
+                An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads
+                and writes. `kvorum status` names the alarm and the member.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesrefused
       - eval_time: 12m
         alertname: KvorumWritesFail
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
-              summary: 10% of the writes to kvorum fail.
+              summary: "10% of the writes to kvorum fail."
               description: >-
-                The writes were in order, and the cluster did not carry them out or does not know
-                whether it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+                The writes were valid, but the cluster did not carry them out or does not know whether
+                it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesfail
 
   - name: a node starts again and again, and leaders change
     interval: 1m
@@ -203,8 +255,9 @@ tests:
             exp_annotations:
               summary: Node n1 of kvorum started 3 times in half an hour.
               description: >-
-                Something ends it again and again. The last lines of its log before each start say
-                what; without any, look whether the system ran out of memory.
+                Something keeps stopping it. The last lines of its log before each start say what; if
+                there are none, check whether the system ran out of memory.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumrestarts
       - eval_time: 15m
         alertname: KvorumLeaderChanges
         exp_alerts:
@@ -212,8 +265,9 @@ tests:
             exp_annotations:
               summary: The leader of kvorum changes often.
               description: >-
-                14 leaders in 15 minutes. Writes wait during each election. Slow
-                disks, a slow or lossy network and busy machines make leaders look lost.
+                14 leaders in 15 minutes. Writes wait during each election. Slow disks, a slow or lossy
+                network and busy machines all make a leader look dead.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumleaderchanges
 
   - name: disk, network and so writes are slow
     interval: 30s
@@ -244,9 +298,10 @@ tests:
             exp_annotations:
               summary: The disk of node n1 of kvorum is slow.
               description: >-
-                One sync of the log in a hundred takes longer than 175ms.
-                Every write waits for syncs on a majority, and a slow leader loses its leadership.
-                Look for others that write to the same disk.
+                One log sync in a hundred takes longer than 175ms. Every write waits for syncs on a
+                majority, and a slow leader loses its leadership. Look for other programs that write to
+                the same disk.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowdisk
       - eval_time: 25m
         alertname: KvorumSlowWrites
         exp_alerts:
@@ -254,18 +309,19 @@ tests:
             exp_annotations:
               summary: Writes to kvorum are slow.
               description: >-
-                One write in a hundred takes longer than 750ms. The syncs
-                of the log, the round trips between nodes and the time to apply say which part does.
+                One write in a hundred takes longer than 750ms. The dashboard shows where the time goes:
+                log syncs, round trips between nodes, or applying.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowwrites
       - eval_time: 25m
         alertname: KvorumSlowNetwork
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 , peer: "2" }
             exp_annotations:
-              summary: The way between nodes of kvorum is slow.
+              summary: The network between nodes of kvorum is slow.
               description: >-
-                One heartbeat in a hundred from n1 to node 2
-                takes longer than 175ms. If they are far apart on purpose,
-                raise the times for heartbeats and elections, and this limit.
+                One heartbeat in a hundred from n1 to node 2 takes longer than 175ms. If they are far
+                apart on purpose, raise the heartbeat interval, the election timeouts and this limit.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslownetwork
 
   - name: disks fill up, quickly or to the end
     interval: 5m
@@ -294,15 +350,22 @@ tests:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 }
             exp_annotations:
               summary: The disk of node n1 of kvorum is filling up.
-              description: &fills >-
-                Within a day, or with little more than there is now, its reserve will be touched, and the
-                cluster refuses what adds data. Compact old revisions, keep less history
-                (auto_compaction_retention), delete, or give the node a larger disk. All nodes hold the same
-                data.
-          - exp_labels: { severity: warning, job: kvorum, instance: n3 }
+              description: >-
+                At this rate it reaches its reserve within a day, and the cluster then refuses writes
+                that add data. Compact old revisions, keep less history (auto_compaction_retention),
+                delete keys, or enlarge the disk. All nodes hold the same data.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdiskfills
+      - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
+      - eval_time: 3m
+        alertname: KvorumDiskNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: critical, job: kvorum, instance: n3 }
             exp_annotations:
-              summary: The disk of node n3 of kvorum is filling up.
-              description: *fills
+              summary: The disk of node n3 of kvorum is nearly full.
+              description: >-
+                Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
+                writes that add data. Delete and compact, or enlarge the disk.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdisknearlyfull
       - { eval_time: 2h, alertname: KvorumConnectionsRefused }
 
   - name: clients take all connections
@@ -318,8 +381,9 @@ tests:
             exp_annotations:
               summary: Node n1 of kvorum refuses connections.
               description: >-
-                Clients have taken all places that the limit on open files leaves. Raise `ulimit -n`, or
-                find the clients that open connections and do not use them.
+                Clients have used up the connections that the limit on open files allows. Raise
+                `ulimit -n`, or find the clients that open connections and do not use them.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconnectionsrefused
 
   - name: one certificate of a node ends and the others last
     interval: 5m
@@ -335,10 +399,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1, party: clients, owner: node }
             exp_annotations:
-              summary: A certificate on node n1 of kvorum ends soon.
+              summary: A certificate on node n1 of kvorum expires soon.
               description: >-
-                It ends in 13d 22h 55m 0s; it is that of the node, for clients. Others stop talking to the
-                node then. Replace the file: the node takes it up without a restart.
+                The node certificate for clients expires in 13d 22h 55m 0s, and nobody connects to the
+                node after that. Replace the file: the node picks it up without a restart.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumcertificateends
 
   - name: a node refuses writes for want of time, and another one by a limit
     interval: 30s
@@ -358,10 +423,11 @@ tests:
             exp_annotations:
               summary: Node n1 of kvorum is overloaded and refuses writes.
               description: >-
-                Some calls are refused so that others are served; the reason is time. With
-                "share", one caller asks for most, and the refusals name it; with "time", writes arrive
-                faster than they are answered; with "places", there are very many callers. The manual
-                lists all of them under "Overload".
+                Some calls are refused so that others are served; the reason is time. With "share", one
+                caller asks for most, and the refusals name it; with "time", writes arrive faster than
+                they are answered; with "places", there are very many callers. The manual lists all of
+                them under "Overload".
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumoverloaded
 
   - name: one archive is late, and of another one a single node does not hear
     interval: 1m
@@ -383,8 +449,9 @@ tests:
             exp_annotations:
               summary: The archive of kvorum is late.
               description: >-
-                The writes of the last 20m 0s are in no archive, and would be lost
-                with the cluster. `kvorum backup status` says why, and what to do.
+                The writes of the last 20m 0s are not archived yet, and would be lost with the cluster.
+                `kvorum backup status` says why, and what to do.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackuplate
 
   - name: a copy of a data folder archives beside its cluster, and all is well elsewhere
     interval: 1m
@@ -404,8 +471,9 @@ tests:
             exp_annotations:
               summary: Something is wrong with the archive of kvorum.
               description: >-
-                The target can't be used as it should, or another cluster with the same id archives there.
-                That stays until somebody mends it. `kvorum backup status` says what to do.
+                The target doesn't work as it should, or another cluster with the same id archives
+                there. This won't clear by itself. `kvorum backup status` says what to do.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupfault
 
   - name: a test restore has failed, there are none any more, and all is well
     interval: 5m
@@ -428,10 +496,11 @@ tests:
           - exp_labels: { severity: warning, job: kvorum-damaged }
             exp_annotations: &damaged
               summary: The archive of kvorum-damaged is not proven.
-              description: &unproven >-
-                The last test restore failed, or there has been none for two days: the archive may be of no
-                use. `kvorum backup status` says which. Store a backup with `kvorum backup create` until it
-                is mended.
+              description: >-
+                The last test restore failed, or there has been none for two days, so the archive may be
+                useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
+                until it is fixed.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven
       - eval_time: 51h
         alertname: KvorumBackupUnproven
         exp_alerts:
@@ -440,4 +509,8 @@ tests:
           - exp_labels: { severity: warning, job: kvorum-idle }
             exp_annotations:
               summary: The archive of kvorum-idle is not proven.
-              description: *unproven
+              description: >-
+                The last test restore failed, or there has been none for two days, so the archive may be
+                useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
+                until it is fixed.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven

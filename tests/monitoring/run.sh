@@ -129,8 +129,12 @@ scrape() {
 rules_are_right() {
     local alert
     promtool check rules "$ALERTS" && promtool test rules "$ROOT/tests/monitoring/alerts.yml" || return
-    # Each alert is seen to fire.
+    # Each alert has a runbook, and is seen to fire.
     while read -r alert; do
+        if ! grep -q "runbook_url: .*/monitoring.md#${alert,,}\$" "$ALERTS" || ! grep -qx "### $alert" "$ROOT/docs/monitoring.md"; then
+            say "$alert has no runbook in docs/monitoring.md"
+            return 1
+        fi
         grep -A 1 "alertname: $alert\$" "$ROOT/tests/monitoring/alerts.yml" | grep -q exp_alerts || {
             say "no test shows $alert firing"
             return 1
@@ -228,6 +232,7 @@ part 'every name of alerts and dashboards is served' all_names_exist || failed=1
 part 'every figure is explained' all_figures_are_explained || failed=1
 start_prometheus
 part 'Prometheus reads every node' all_nodes_are_read || failed=1
+part 'every node says that it votes' until_true 'all vote' gives "sum(kvorum_raft_is_voter) == $NODES" || failed=1
 use_nodes
 part 'every panel of the dashboard has data' dashboard_has_data || failed=1
 part 'no alert fires over a healthy cluster' alerts_are_quiet || failed=1
