@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # The things that users install, each judged by a program that knows its form: the Debian package, its unit, the
 # image, the compose file, the manifests for Kubernetes. The package is unpacked and its node started, and it is
-# installed and removed in a copy of this system.
+# installed and removed in a copy of this system. All of a release is made, and its image is run.
 #
 #   packaging/check.sh BINARY
 #
-# BINARY is the server that `./run.sh build` has just made. PACKAGES_BASE_PORT is the first of two ports of loopback.
+# BINARY is the server that `./run.sh build` has just made. PACKAGES_BASE_PORT is the first of four ports of loopback.
 set -euo pipefail
 
 BASE_PORT=${PACKAGES_BASE_PORT:-27700}
@@ -34,13 +34,68 @@ install_checkers() {
     python3 -m venv "$1" && "$1/bin/python" -m pip install --quiet --no-deps "${CHECKERS[@]}"
 }
 
-# ---- the Debian package
+# ---- the release
 
-PACKAGE='' UNPACKED=$ETCD_WORK/unpacked
+RELEASE=$ETCD_WORK/release PACKAGE='' UNPACKED=$ETCD_WORK/unpacked IMAGE=$ETCD_WORK/image
+MAINTAINER='Release test <release@kvorum.example>'
 
 is_built() {
-    PACKAGE=$("$PACKAGING/deb.sh" --built --fast) && dpkg-deb --extract "$PACKAGE" "$UNPACKED"
+    "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$RELEASE" 2>&1 |
+        tee "$ETCD_WORK/release.log" && PACKAGE=$(echo "$RELEASE"/*.deb) && dpkg-deb --extract "$PACKAGE" "$UNPACKED"
 }
+
+is_complete() {
+    local files=("$RELEASE"/kvorum*)
+    (cd "$RELEASE" && sha256sum --check SHA256SUMS) && ((${#files[@]} == $(wc -l <"$RELEASE/SHA256SUMS"))) &&
+        tar -xzf "$RELEASE"/*.tar.gz -C "$ETCD_WORK" && "$ETCD_WORK"/kvorum-*-linux-*/kvorum --version &&
+        [[ $(dpkg-deb --field "$PACKAGE" Maintainer) == "$MAINTAINER" ]] &&
+        diff -r "$ROOT/docs/monitoring" "$UNPACKED/usr/share/kvorum/monitoring" &&
+        [[ -f $UNPACKED$(grep -m 1 -oP 'runbook_url: file://\K[^#]+' "$ROOT/docs/monitoring/alerts.yml") ]] &&
+        { [[ $ARCH == aarch64 ]] || grep '^arm64 is skipped' "$ETCD_WORK/release.log"; } &&
+        ! "$PACKAGING/release.sh" --binary "$BINARY" "$ETCD_WORK/without-a-maintainer"
+}
+
+# lists KIND NAME...: the bill of materials has a version for each of them.
+lists() {
+    jq --exit-status '$ARGS.positional - [.components[] | select(.version | test("^[0-9]+[.][0-9]")).name]
+        | debug | length == 0' "$RELEASE"/*-"$1"-*.cdx.json --args "${@:2}"
+}
+
+materials_are_listed() {
+    lists linux openraft ring rocksdb lz4 zstd jemalloc swagger-ui && lists image rocksdb libc6 libstdc++6 &&
+        ! lists linux proptest
+}
+
+# blob DESCRIPTOR FILE: prints the path of the image's part that FILE describes there, if its digest is right.
+blob() {
+    local digest
+    digest=$(jq -r "$1.digest[7:]" "$2")
+    sha256sum --check --quiet <<<"$digest  $IMAGE/blobs/sha256/$digest" >&2 && echo "$IMAGE/blobs/sha256/$digest"
+}
+
+# As a container engine would start it: with its own files, user, variables and command.
+image_runs() {
+    local http=127.0.0.1:$((BASE_PORT + 2)) manifest config layer variables command inside
+    mkdir -p "$IMAGE/root" && tar -xf "$RELEASE"/*-image-*.tar -C "$IMAGE" &&
+        manifest=$(blob '.manifests[0]' "$IMAGE/index.json") && config=$(blob .config "$manifest") &&
+        layer=$(blob '.layers[0]' "$manifest") && tar -xzf "$layer" -C "$IMAGE/root" || return
+    install -D -m 666 /dev/null "$IMAGE/root/dev/null"
+    mapfile -t variables < <(jq -r '.config.Env[]' "$config")
+    mapfile -t command < <(jq -r '.config | .Entrypoint[], .Cmd[]' "$config")
+    inside=(env -i "${variables[@]}" KVORUM_ID=1 "KVORUM_HTTP_ADDR=$http" "KVORUM_ENDPOINTS=$http"
+        "KVORUM_GRPC_ADDR=127.0.0.1:$((BASE_PORT + 3))"
+        "$(command -v chroot)" --userspec "$(jq -r .config.User "$config")" "$IMAGE/root")
+    # The shell stays in between: a process that changes its user would outlive unshare.
+    unshare --mount --pid --fork --kill-child --mount-proc="$IMAGE/root/proc" sh -c '"$@"; exit' sh \
+        "${inside[@]}" "${command[@]}" >"$ETCD_WORK/image-1.log" 2>&1 </dev/null &
+    PIDS+=($!)
+    mapfile -t command < <(jq -r '.config.Healthcheck.Test[1:][]' "$config")
+    until_true 'its health check passes' "${inside[@]}" "${command[@]//127.0.0.1:21001/$http}" &&
+        "${inside[@]}" kvorum init && "${inside[@]}" kvorum put greeting hello &&
+        [[ $("${inside[@]}" kvorum get greeting) == hello ]]
+}
+
+# ---- the Debian package
 
 # What it misses is for packages that go into Debian itself.
 pleases_lintian() {
@@ -171,17 +226,19 @@ faults_are_found() {
 
 command -v dpkg-deb >/dev/null || die "this needs Debian or Ubuntu"
 failed=0
-install_system_packages adduser dpkg-dev iproute2 lintian man-db mount systemd util-linux
+install_system_packages adduser dpkg-dev iproute2 jq lintian man-db mount systemd util-linux
 install_python
 once "${TOOLS%/bin}" install_checkers
 part 'the image follows the rules' image_is_right || failed=1
 part 'the compose file fits its schema' compose_file_is_right || failed=1
 part 'the manifests fit the schemas of Kubernetes' manifests_are_right || failed=1
 part 'the schemas find faults' faults_are_found || failed=1
-part 'the Debian package is built' is_built || exit 1
+part 'a release is made' is_built || exit 1
 # It takes as long as all the rest.
-apart part 'lintian finds nothing in it' pleases_lintian
-part 'its unit is valid and closed' unit_is_right || failed=1
+apart part 'lintian finds nothing in the Debian package' pleases_lintian
+part 'the release is complete' is_complete || failed=1
+part 'its materials are listed' materials_are_listed || failed=1
+part 'the unit is valid and closed' unit_is_right || failed=1
 part 'its manual can be read' has_a_manual || failed=1
 require_free_port "$BASE_PORT"
 require_free_port $((BASE_PORT + 1))
@@ -194,8 +251,14 @@ if in_a_copy true 2>/dev/null; then
     part 'so do the pods of the manifests' recipe_works kubernetes || failed=1
     part 'data outlives it' data_outlives_it || failed=1
     part 'an etcd that is there keeps its name' etcd_keeps_its_name || failed=1
+    require_free_port $((BASE_PORT + 2))
+    require_free_port $((BASE_PORT + 3))
+    part 'the image runs' image_runs || {
+        show_logs image
+        failed=1
+    }
 else
-    say "the recipes and installing the package are left out: that takes a user who may mount"
+    say "the recipes, the image and installing the package are left out: they take a user who may mount"
 fi
 settle || failed=1
 ((failed == 0))

@@ -23,6 +23,9 @@ FAULTS=(--release --locked -p kvorum -p kvorum-torture -p kvorum-torture-preload
 # shellcheck disable=SC2034  # read by the scripts that source this file
 KVORUM_BIN=$CARGO_TARGET_DIR/release/kvorum
 
+# The processor that is built for. BUILD_FOR names another than this machine's; packaging/release.sh does that.
+ARCH=${BUILD_FOR:-$(uname -m)}
+
 say() {
     printf '%s\n' "$*" >&2
 }
@@ -105,11 +108,23 @@ require_cargo() {
         "curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh"
 }
 
+# The version of a package in the lock file.
+locked_version() {
+    sed -n "/^name = \"$1\"\$/{n;s/^version = \"\(.*\)\"\$/\1/p}" "$ROOT/Cargo.lock"
+}
+
+# The folder in which cargo keeps the sources of a package: source_of PACKAGE METADATA
+source_of() {
+    local manifest
+    manifest=$(grep -o "\"manifest_path\":\"[^\"]*/$1-[^/\"]*/Cargo.toml\"" <<<"$2" | head -n 1 | cut -d '"' -f 4)
+    printf '%s\n' "${manifest%/*}"
+}
+
 # Names the libraries that cargo then links instead of compiling them. The folder of RocksDB may be
 # empty until something is linked, so cargo can compile meanwhile. The allocator is the system's own.
 use_libraries() {
     local allocator
-    allocator=/usr/lib/$(uname -m)-linux-gnu/libjemalloc_pic.a
+    allocator=/usr/lib/$ARCH-linux-gnu/libjemalloc_pic.a
     [[ ! -f $allocator ]] || export JEMALLOC_OVERRIDE=$allocator
     ROCKSDB_LIB_DIR=$("$ROOT/scripts/rocksdb.sh" folder)
     export ROCKSDB_LIB_DIR

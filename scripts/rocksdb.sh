@@ -50,15 +50,15 @@ FLAGS=(
     -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT
     -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
 )
-case $(uname -m) in
+case $ARCH in
     x86_64) FLAGS+=(-march=x86-64-v2 -mpclmul) ;;
     aarch64) FLAGS+=(-march=armv8-a+crc+aes+crypto) ;;
 esac
-
-# The version of a package in the lock file.
-locked_version() {
-    sed -n "/^name = \"$1\"\$/{n;s/^version = \"\(.*\)\"\$/\1/p}" "$ROOT/Cargo.lock"
-}
+LINKER=ld
+if [[ $ARCH != "$(uname -m)" ]]; then
+    FLAGS+=("--target=$ARCH-linux-gnu")
+    LINKER=$ARCH-linux-gnu-ld
+fi
 
 # The folder is named by the library's sources and the way it is built, so that none is taken
 # for another.
@@ -68,13 +68,6 @@ folder() {
     how=$(printf '%s\n' "$UNITS" "${UNUSED[*]}" "${IDLE[*]}" "${FLAGS[@]}" "$(clang++ --version | head -n 1)" \
         "$(locked_version lz4-sys)" "$(locked_version zstd-sys)" | sha256sum)
     printf '%s\n' "$CACHE_DIR/rocksdb-${version#*+}-${how:0:12}"
-}
-
-# The folder in which cargo keeps the sources of a package: source_of PACKAGE METADATA
-source_of() {
-    local manifest
-    manifest=$(grep -o "\"manifest_path\":\"[^\"]*/$1-[^/\"]*/Cargo.toml\"" <<<"$2" | head -n 1 | cut -d '"' -f 4)
-    printf '%s\n' "${manifest%/*}"
 }
 
 # Prints how many files to compile at once: as many as there are cores and memory for.
@@ -113,7 +106,7 @@ compile() {
         { printf -- '-O2 %s\n' unit[0-9]*.cc && printf -- '-O0 unit.idle.cc\n'; } |
             xargs -L 1 -P "$(jobs_that_fit)" clang++ "${FLAGS[@]}" -c
         # Of an inline function that several files have, the first copy is kept: an optimised one.
-        ld -r -o unit.o unit[0-9]*.o unit.idle.o
+        "$LINKER" -r -o unit.o unit[0-9]*.o unit.idle.o
         ar crs librocksdb.a unit.o
     )
     rm "$into"/unit*

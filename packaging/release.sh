@@ -1,0 +1,247 @@
+#!/usr/bin/env bash
+# Makes everything that a release publishes, in a new FOLDER. docs/packages.md lists the files.
+#
+#   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] FOLDER
+#
+#   --maintainer    the contact that the Debian package names
+#   --binary        a server built from this checkout for this machine; nothing is compiled then
+#   --arm64-binary  the same for arm64
+#   --fast          compress less, for tests
+#
+# Without --binary it builds the server, and one for arm64 too if a cross compiler is installed.
+set -euo pipefail
+
+# shellcheck source=scripts/lib.sh
+source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
+
+ARM64=aarch64-unknown-linux-gnu
+# What the health check, the manifests and `kubectl exec` need in the image, besides the server.
+IMAGE_PROGRAMS=(sh cat curl ls)
+
+usage() {
+    sed -n '2,/^set /s/^# \?//p' "${BASH_SOURCE[0]}" >&2
+    exit 2
+}
+
+can_build_arm64() {
+    command -v aarch64-linux-gnu-g++ >/dev/null && [[ -d $(rustc --print target-libdir --target "$ARM64") ]]
+}
+
+build_arm64() (
+    export BUILD_FOR=aarch64 CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+    # The allocator refuses pages larger than those it was built for, and some arm64 kernels use 64 KiB.
+    export JEMALLOC_SYS_WITH_LG_PAGE=16
+    unset JEMALLOC_OVERRIDE
+    ARCH=$BUILD_FOR build "${SERVER[@]}" --target "$ARM64"
+)
+
+# pack FOLDER ENTRY...: a tar stream that depends on the files' contents alone.
+pack() {
+    tar --create --sort=name --mtime="@$EPOCH" --numeric-owner --owner=0 --group=0 --directory "$@"
+}
+
+compress() {
+    gzip --no-name "${FAST:---best}"
+}
+
+# make_archive ARCH BINARY: the tar.gz and its bill of materials.
+make_archive() {
+    local name=kvorum-$VERSION-linux-$1
+    mkdir "$WORK/$name"
+    "$1-linux-gnu-strip" -o "$WORK/$name/kvorum" "$2"
+    cp -r "$ROOT"/{LICENSE,README.md,README.zh-CN.md,CHANGELOG.md,config,docs} "$WORK/$name"
+    pack "$WORK" "$name" | compress >"$OUT/$name.tar.gz"
+    { crates "$1" && bundled_libraries "$1"; } | bill_of_materials application >"$OUT/$name.cdx.json"
+}
+
+# ---- bills of materials. A component is a line: type|name|version|licence|package URL
+
+# crates ARCH: those that end up in the program.
+crates() {
+    (cd "$ROOT" && cargo tree --locked --quiet --package kvorum --edges normal,no-proc-macro --prefix none \
+        --target "$1-unknown-linux-gnu" --format '{p}|{l}|') |
+        # Old crates write "MIT/Apache-2.0". Kvorum's own have a path after their version.
+        sed -nE '/^[^|]* \(\//d; s,/, OR ,g; s/^([^ ]+) v([^|]+)\|([^|]*)\|.*/library|\1|\2|\3|pkg:cargo\/\1@\2/p' |
+        sort -u
+}
+
+# bundled_libraries ARCH: code in other languages that crates bring along. Their versions end with its version.
+bundled_libraries() {
+    local crate name licence repository version
+    while IFS='|' read -r crate name licence repository; do
+        version=$(locked_version "$crate" | sed -E 's/.*\+([a-z0-9]+[.-][a-z]*)?([0-9]+\.[0-9]+\.[0-9]+).*/\2/')
+        # As `use_libraries` decides.
+        if [[ $name == jemalloc && -f /usr/lib/$1-linux-gnu/libjemalloc_pic.a ]]; then
+            version=$(dpkg-query --show --showformat '${source:Upstream-Version}' libjemalloc-dev)
+        fi
+        printf 'library|%s|%s|%s|pkg:github/%s@%s\n' "$name" "$version" "$licence" "$repository" "$version"
+    done <<END
+librocksdb-sys|rocksdb|Apache-2.0 OR GPL-2.0-only|facebook/rocksdb
+lz4-sys|lz4|BSD-2-Clause|lz4/lz4
+zstd-sys|zstd|BSD-3-Clause OR GPL-2.0-only|facebook/zstd
+tikv-jemalloc-sys|jemalloc|BSD-2-Clause|jemalloc/jemalloc
+END
+    version=$(find "$(source_of utoipa-swagger-ui-vendored "$METADATA")" -name 'v*.zip' -printf '%f\n')
+    version=${version:1:-4}
+    printf 'library|swagger-ui|%s|Apache-2.0|pkg:npm/swagger-ui-dist@%s\n' "$version" "$version"
+}
+
+# bill_of_materials TYPE: CycloneDX, of the components on standard input.
+bill_of_materials() {
+    jq --null-input --raw-input --arg type "$1" --arg version "$VERSION" --argjson epoch "$EPOCH" '
+        def licensed($licence): if $licence == "" then . else .licenses = [{expression: $licence}] end;
+        {
+            bomFormat: "CycloneDX", specVersion: "1.5", version: 1,
+            metadata: {timestamp: ($epoch | todate), component: {$type, name: "kvorum", $version} | licensed("Apache-2.0")},
+            components: [inputs | split("|") as [$type, $name, $version, $licence, $purl]
+                | {$type, $name, $version, purl: ($purl | gsub("\\+"; "%2B"))} | licensed($licence)]
+        }'
+}
+
+# ---- the image. It needs no container engine: its files are this system's, and its settings the Dockerfile's.
+
+# instruction NAME: the arguments of each such line for the image `kvorum`.
+instruction() {
+    sed -e ':join' -e '/\\$/{N;s/\\\n//;b join}' "$ROOT/packaging/docker/Dockerfile" |
+        sed -n "/ AS etcd\$/,/ AS kvorum\$/d; s/^$1 //p"
+}
+
+# fill_image FOLDER: prints the Debian packages whose files it has copied there.
+fill_image() {
+    local user file package programs=() packages=(ca-certificates)
+    user=$(instruction USER)
+    mkdir -p "$1"/{etc,proc,usr/bin,usr/lib,usr/lib64,var/lib/dpkg/status.d}
+    ln -s usr/{bin,lib,lib64} "$1"
+    mkdir -m 1777 "$1/tmp"
+    install "$WORK/kvorum-$VERSION-linux-$ARCH/kvorum" "$1/usr/bin"
+    ln -s kvorum "$1/usr/bin/etcd"
+    printf 'root:x:0:0::/:/bin/sh\nkvorum:x:%s::/var/lib/kvorum:/bin/sh\n' "$user" >"$1/etc/passwd"
+    printf 'root:x:0:\nkvorum:x:%s:\n' "${user#*:}" >"$1/etc/group"
+    cp --parents --dereference /etc/os-release /etc/ssl/certs/ca-certificates.crt "$1"
+    programs=("${IMAGE_PROGRAMS[@]/#//usr/bin/}")
+    for file in "${programs[@]}" $(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u); do
+        install -D "$file" "$1$file"
+        file=$(realpath "$file")
+        # Older packages know their files without /usr.
+        packages+=("$({ dpkg-query --search "$file" || dpkg-query --search "${file#/usr}"; } 2>/dev/null |
+            sed -n '$s/: .*//p')")
+    done
+    for package in $(printf '%s\n' "${packages[@]}" | sort -u); do
+        # Where scanners look in an image without a package manager.
+        dpkg-query --status "$package" >"$1/var/lib/dpkg/status.d/${package%:*}"
+        file=/usr/share/doc/${package%:*}/copyright
+        [[ ! -f $file ]] || install -D -m 644 "$file" "$1$file"
+        printf '%s\n' "$package"
+    done
+}
+
+# add_blob TYPE: stores standard input in the image, and prints its descriptor.
+add_blob() {
+    local digest size
+    digest=$(tee "$WORK/blob" | sha256sum | cut -d ' ' -f 1)
+    size=$(stat -c %s "$WORK/blob")
+    mv "$WORK/blob" "$WORK/image/blobs/sha256/$digest"
+    jq -n --arg mediaType "application/vnd.oci.image.$1" --arg digest "sha256:$digest" --argjson size "$size" '$ARGS.named'
+}
+
+# image_config LAYER_DIGEST
+image_config() {
+    jq -n --arg architecture "$(dpkg --print-architecture)" --arg layer "$1" --argjson epoch "$EPOCH" \
+        --arg User "$(instruction USER)" --arg env "$(instruction ENV)" --arg ports "$(instruction EXPOSE)" \
+        --arg volume "$(instruction VOLUME)" --arg health "$(instruction HEALTHCHECK)" \
+        --argjson Entrypoint "$(instruction ENTRYPOINT)" --argjson Cmd "$(instruction CMD)" '
+        def nanoseconds($option): $health | capture("--\($option)=(?<n>[0-9]+)(?<unit>[sm])")
+            | (.n | tonumber) * {s: 1e9, m: 6e10}[.unit];
+        {
+            $architecture, os: "linux", created: ($epoch | todate), rootfs: {type: "layers", diff_ids: [$layer]},
+            config: {
+                $User, $Entrypoint, $Cmd, Env: ["PATH=/usr/bin", ($env | scan("\\S+"))], Volumes: {($volume): {}},
+                ExposedPorts: [$ports | scan("[0-9]+") | {"\(.)/tcp": {}}] | add,
+                Healthcheck: {
+                    Test: (["CMD"] + ($health | sub(".*? CMD "; "") | fromjson)), Interval: nanoseconds("interval"),
+                    Timeout: nanoseconds("timeout"), StartPeriod: nanoseconds("start-period")
+                }
+            }
+        }'
+}
+
+# An OCI layout, with the manifest.json that older releases of `docker load` go by.
+make_image() {
+    local name=kvorum-$VERSION-image-$ARCH user packages layer config
+    user=$(instruction USER)
+    packages=$(fill_image "$WORK/root")
+    pack "$WORK/root" . >"$WORK/layer.tar"
+    install -d -m 700 "$WORK/root/var/lib/kvorum"
+    tar --append --file "$WORK/layer.tar" --mtime="@$EPOCH" --numeric-owner --owner="${user%:*}" --group="${user#*:}" \
+        --directory "$WORK/root" ./var/lib/kvorum
+    mkdir -p "$WORK/image/blobs/sha256"
+    config=$(image_config "sha256:$(sha256sum <"$WORK/layer.tar" | cut -d ' ' -f 1)" | add_blob config.v1+json)
+    layer=$(compress <"$WORK/layer.tar" | add_blob layer.v1.tar+gzip)
+    set -- --arg tag "kvorum:$VERSION" --arg version "$VERSION" --argjson config "$config" --argjson layer "$layer"
+    jq -n "$@" '{schemaVersion: 2, mediaType: "application/vnd.oci.image.manifest.v1+json", $config, layers: [$layer]}' |
+        add_blob manifest.v1+json | jq "$@" '{schemaVersion: 2, manifests: [.annotations = {
+            "io.containerd.image.name": "docker.io/library/\($tag)", "org.opencontainers.image.ref.name": $version}]}' \
+        >"$WORK/image/index.json"
+    jq -n "$@" 'def path: .digest | sub("sha256:"; "blobs/sha256/");
+        [{Config: ($config | path), RepoTags: [$tag], Layers: [$layer | path]}]' >"$WORK/image/manifest.json"
+    printf '{"imageLayoutVersion":"1.0.0"}\n' >"$WORK/image/oci-layout"
+    pack "$WORK/image" blobs index.json manifest.json oci-layout >"$OUT/$name.tar"
+    {
+        crates "$ARCH" && bundled_libraries "$ARCH"
+        # shellcheck disable=SC1091,SC2086  # this system's file; one word for each package
+        dpkg-query --show --showformat \
+            "library|\${Package}|\${Version}||pkg:deb/$(. /etc/os-release && echo "$ID")/\${Package}@\${Version}\n" $packages
+    } | bill_of_materials container >"$OUT/$name.cdx.json"
+}
+
+MAINTAINER='' BINARY='' ARM64_BINARY='' FAST='' FOLDER=''
+while (($#)); do
+    case $1 in
+        --maintainer) MAINTAINER=${2-} && shift ;;
+        --binary) BINARY=$(absolute "${2-}") && shift ;;
+        --arm64-binary) ARM64_BINARY=$(absolute "${2-}") && shift ;;
+        --fast) FAST=--fast ;;
+        -*) usage ;;
+        *) FOLDER=$(absolute "$1") ;;
+    esac
+    shift || usage
+done
+[[ -n $FOLDER ]] || usage
+[[ $MAINTAINER == ?*' <'?*@?*'>' ]] || die "the Debian package must name a contact: add --maintainer 'NAME <ADDRESS>'"
+[[ ! -e $FOLDER ]] || die "$FOLDER exists already; name a new folder, so that no file of another release is published"
+command -v dpkg-deb >/dev/null || die "a release is made on Debian or Ubuntu"
+
+install_system_packages binutils jq
+require_cargo
+NO_ARM64='--binary was given without --arm64-binary'
+if [[ -z $BINARY ]]; then
+    (build)
+    BINARY=$KVORUM_BIN
+    NO_ARM64="there is no cross compiler; install g++-aarch64-linux-gnu and run \`rustup target add $ARM64\`"
+    if [[ $ARCH != aarch64 && -z $ARM64_BINARY ]] && can_build_arm64; then
+        build_arm64
+        ARM64_BINARY=$CARGO_TARGET_DIR/$ARM64/release/kvorum
+    fi
+fi
+
+umask 022
+VERSION=$("$BINARY" --version)
+VERSION=${VERSION#* }
+[[ $VERSION == "$(locked_version kvorum)" ]] || die "$BINARY is release $VERSION, which this checkout is not; build it here"
+EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}
+METADATA=$(cd "$ROOT" && cargo metadata --format-version 1 --locked --quiet)
+WORK=$(mktemp -d)
+trap 'rm -rf "$WORK"' EXIT
+# The folder appears only when it is complete.
+OUT=$WORK/release
+mkdir "$OUT"
+
+make_archive "$ARCH" "$BINARY"
+[[ -z $ARM64_BINARY ]] || make_archive aarch64 "$ARM64_BINARY"
+make_image
+"$ROOT/packaging/deb.sh" --binary "$BINARY" --maintainer "$MAINTAINER" --output "$OUT/" $FAST >/dev/null
+(cd "$OUT" && sha256sum kvorum* >SHA256SUMS)
+mkdir -p "${FOLDER%/*}/"
+mv -T "$OUT" "$FOLDER"
+printf '%s\n' "$FOLDER"/*
+[[ -n $ARM64_BINARY || $ARCH == aarch64 ]] || say "arm64 is skipped: $NO_ARM64"
