@@ -53,9 +53,9 @@ write_on() {
     done
 }
 
-# take_over FROM TO FILE: begins a migration, which waits for the new cluster.
+# take_over FROM TO FILE [OPTION...]: begins a migration, which waits for the new cluster.
 take_over() {
-    apart "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --hand-over
+    apart "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --hand-over "${@:4}"
     until_true 'the copy is saved' test -s "$3" || fail 'there is no copy'
 }
 
@@ -91,7 +91,8 @@ diff <(control "$OLD" user list) <(control "$NEW" user list) || fail 'the users 
 
 fill "$NEW" here
 state "$NEW" >"$ETCD_WORK/expected"
-take_over "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db"
+# The etcd has authentication off, and so refuses the token that is meant for the other side.
+take_over "127.0.0.1:$NEW" "$BACK" "$ETCD_WORK/new.db" --token-file "$ETCD_WORK/new-0/operator-token"
 control "$NEW" put last value
 peers=http://127.0.0.1:$((BACK + 10))
 "$(etcd_of 3.5 etcdutl)" snapshot restore "$ETCD_WORK/new.db" --name n0 --data-dir "$ETCD_WORK/back-0" \

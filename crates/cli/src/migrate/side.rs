@@ -56,6 +56,24 @@ impl Badge {
         let value = token.parse().map_err(|_| Status::invalid_argument("the token has other than ASCII"))?;
         Ok(Self(Some(value)))
     }
+
+    /// This badge, or none for a node that only answers without it. An etcd with authentication off refuses
+    /// every token, including the cluster secret that the other side needs.
+    async fn unless_unwanted(self, channel: Channel) -> Result<Self, Status> {
+        let ask = |badge: Self| {
+            let mut client = MaintenanceClient::with_interceptor(channel.clone(), badge);
+            async move { client.alarm(pb::AlarmRequest::default()).await }
+        };
+        match ask(self.clone()).await {
+            Ok(_) => Ok(self),
+            Err(status) if status.code() != Code::Unauthenticated => Err(status),
+            Err(status) => match ask(Self::default()).await {
+                Ok(_) => Ok(Self::default()),
+                Err(other) if other.code() == Code::Unavailable => Err(other),
+                Err(_) => Err(status),
+            },
+        }
+    }
 }
 
 impl Interceptor for Badge {
@@ -218,7 +236,7 @@ impl Side {
     async fn log_in(&self, channel: Channel) -> Result<Badge, Status> {
         let request = match &self.credentials {
             Credentials::Nobody => return Ok(Badge::default()),
-            Credentials::Token(token) => return Badge::of(token),
+            Credentials::Token(token) => return Badge::of(token)?.unless_unwanted(channel).await,
             Credentials::User { name, password } => {
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
             }
