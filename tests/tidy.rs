@@ -509,6 +509,14 @@ fn lines_of_markdown_end_at_their_columns() {
 }
 
 #[test]
+fn the_readmes_have_at_most_250_lines() {
+    for page in ["README.md", "README.zh-CN.md"] {
+        let lines = read(&root().join(page)).text.lines().count();
+        assert!(lines <= 250, "{page} has {lines} lines; move something to docs/");
+    }
+}
+
+#[test]
 fn only_markdown_that_can_be_broken_is_too_long() {
     let long = "word ".repeat(21);
     let markdown = format!(

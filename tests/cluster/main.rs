@@ -56,6 +56,8 @@ mod peers;
 #[cfg(test)]
 mod readiness;
 #[cfg(test)]
+mod readme;
+#[cfg(test)]
 mod reads;
 #[cfg(test)]
 mod replace;

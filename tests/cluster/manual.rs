@@ -24,9 +24,9 @@ const REPEATED: [&str; 3] = ["kvorum status", "kvorum member list", "kvorum del 
 
 /// A command with all of its lines, and the lines that it is to print.
 #[derive(Debug)]
-struct Step {
-    command: String,
-    shown: Vec<String>,
+pub(crate) struct Step {
+    pub(crate) command: String,
+    pub(crate) shown: Vec<String>,
 }
 
 /// Somebody who does what the manual says, in a folder of their own.
@@ -169,6 +169,11 @@ fn steps(name: &str) -> Vec<Step> {
         // A script, whose first failure is its end.
         return vec![Step { command: format!("set -e\n{text}"), shown: Vec::new() }];
     }
+    session(text)
+}
+
+/// The commands of a session on a terminal, and what it shows of their output.
+pub(crate) fn session(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut is_command = false;
     for line in text.lines() {
@@ -197,7 +202,7 @@ fn served_node(command: &str) -> Option<NodeId> {
 }
 
 /// Whether a line is one that the manual shows.
-fn is_alike(shown: &str, printed: &str) -> bool {
+pub(crate) fn is_alike(shown: &str, printed: &str) -> bool {
     let (shown, printed) = (blurred(shown), blurred(printed));
     let Some((begin, end)) = shown.split_once('…') else { return shown == printed };
     printed.len() >= begin.len() + end.len() && printed.starts_with(begin) && printed.ends_with(end)
