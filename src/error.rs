@@ -229,7 +229,7 @@ pub enum Error {
     KeyNotFound,
     /// A transaction would change a key more than once.
     #[error(
-        "the transaction changes a key more than once; a key may be set once, and not be deleted besides"
+        "the transaction changes a key more than once; a key may be set once, and not be deleted as well"
     )]
     DuplicateKey,
     /// A transaction has more operations than allowed.

@@ -292,7 +292,7 @@ async fn wait_and_stop(mut node: Node, config: &Config, mut signals: StopSignals
         exit_at_once(FAILED);
     }
     if matches!(end, End::Removed) {
-        tracing::warn!("the cluster has removed this node, which ends therefore");
+        tracing::warn!("the cluster has removed this node, so it is shutting down");
     }
     tracing::info!("stopping");
     // Not before a new start: a process that says so and goes on is killed after a while.

@@ -95,7 +95,7 @@ pub enum StartError {
     Rebuilds(String),
     /// The state can't be read, and nobody else has it.
     #[error(
-        "the state of this node is damaged ({0}), neither its log nor a snapshot leads to it, and no other voter has it; try `kvorum recover`, which mends single flipped bits, or restore a backup (`kvorum restore`)"
+        "the state of this node is damaged ({0}), neither its log nor a snapshot leads to it, and no other voter has it; try `kvorum recover`, which repairs single flipped bits, or restore a backup (`kvorum restore`)"
     )]
     LostState(String),
     /// The system refused threads or the like.

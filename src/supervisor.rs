@@ -48,7 +48,7 @@ fn socket() -> Option<OsString> {
 pub fn tell(news: News<'_>) {
     let Some(socket) = socket() else { return };
     if let Err(error) = send(&socket, news) {
-        tracing::debug!(?socket, %error, "the supervisor can't be told anything");
+        tracing::debug!(?socket, %error, "the supervisor can't be notified");
     }
 }
 

@@ -509,6 +509,31 @@ fn lines_of_markdown_end_at_their_columns() {
 }
 
 #[test]
+fn the_manual_and_the_server_avoid_phrases_that_nobody_says() {
+    let better = [
+        ("asks who calls", "requires a login"),
+        ("asks nobody who calls", "requires no login"),
+        ("stands one failure", "survives one failure"),
+        ("stands fewer failures", "survives fewer failures"),
+        ("belongs into", "belongs in"),
+        ("by the word of", "according to"),
+        ("it is not said", "no … was given"),
+        ("serves nobody, for", "serves no clients because"),
+    ];
+    let pages = ["README.md", "CONTRIBUTING.md"].map(|page| read(&root().join(page)));
+    let manual = ["md", "yml", "json"].into_iter().flat_map(|extension| files("docs", extension));
+    let mut found = Vec::new();
+    for source in manual.chain(pages).chain(sources("src")) {
+        let words = source.text.split_whitespace().filter(|word| !["\\", "//", "///", "//!"].contains(word));
+        let text = words.collect::<Vec<_>>().join(" ").to_lowercase();
+        for (phrase, instead) in better.iter().filter(|(phrase, _)| text.contains(phrase)) {
+            found.push(format!("{}: write \"{instead}\" instead of \"{phrase}\"", source.path));
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+#[test]
 fn the_readmes_have_at_most_250_lines() {
     for page in ["README.md", "README.zh-CN.md"] {
         let lines = read(&root().join(page)).text.lines().count();

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum AccessRefusal {
     /// Authentication is on, and the caller has said nothing of itself.
-    #[error("this cluster asks who calls: send a name and a password, or the token of a login")]
+    #[error("log in first: send a user name and password, or a login token")]
     Anonymous,
     /// The token is none, or has ended.
-    #[error("the token is not valid, or not any more; log in again")]
+    #[error("the token is invalid or has expired; log in again")]
     InvalidToken,
     /// The signed token is of an earlier revision of the rules.
     #[error("users or roles were changed since this login; log in again")]
@@ -19,13 +19,13 @@ pub enum AccessRefusal {
     #[error("the user has no right to do this")]
     Denied,
     /// Name and password do not belong together.
-    #[error("no such user, or another password")]
+    #[error("wrong user name or password")]
     WrongPassword,
     /// The user logs in by certificate alone.
     #[error("this user has no password and logs in by certificate")]
     NoPassword,
     /// Nobody logs in while authentication is off.
-    #[error("authentication is not enabled, so that nobody has to log in")]
+    #[error("authentication is not enabled, so nobody has to log in")]
     NotEnabled,
     /// A user without a name.
     #[error("the user's name is empty")]
@@ -58,13 +58,13 @@ pub enum AccessRefusal {
     #[error("the user root does not have the role root")]
     NoRootRole,
     /// The change would leave nobody who may change anything.
-    #[error("root stays as it is while authentication is on; `kvorum auth disable` switches it off")]
+    #[error("root can't be changed while authentication is on; `kvorum auth disable` switches it off")]
     RootStays,
     /// The right would be to no key at all.
-    #[error("these are no keys: a range begins at a key that is not empty, and ends behind it")]
+    #[error("invalid key range: its start must not be empty, and its end must come after its start")]
     NoKeys,
     /// The role is there without being made, and is alike in every cluster.
-    #[error("this role is built in and stays as it is; make another one for rights to keys")]
+    #[error("this role is built in and can't be changed; add another one for rights to keys")]
     BuiltIn,
     /// The rules would grow too large.
     #[error("there are too many users, roles and rights; remove some of them")]

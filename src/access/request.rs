@@ -24,7 +24,7 @@ pub enum Request<'a> {
     LeaseKeys(i64),
     /// The lives of these leases begin anew, and with them those of their keys.
     Renew(&'a [i64]),
-    /// It is asked whether callers are asked who they are.
+    /// It is asked whether authentication is enabled.
     Greet,
     /// The cluster, its members, its alarms or the time of a lease are looked at, which tells of no key.
     Look,

@@ -179,7 +179,7 @@ impl fmt::Debug for Rules {
 }
 
 impl Rules {
-    /// Whether callers are asked who they are.
+    /// Whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }

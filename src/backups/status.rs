@@ -40,7 +40,7 @@ pub struct BackupStatus {
     pub last_check: Option<TestRestore>,
     /// Why the archive can't be written or read now, and what to do.
     pub failure: Option<String>,
-    /// The trouble with the archive that lasts until somebody mends it, and how to.
+    /// The trouble with the archive that lasts until somebody fixes it, and how to.
     pub fault: Option<String>,
 }
 
@@ -152,11 +152,11 @@ impl Backups {
         }
         let (shipped, found) = (self.archivist.figures(), self.surveys.latest());
         let lag = self.archive_lag_ms(self.last_archived_ms(&found)) / 1_000;
-        out.gauge("backup_lag_seconds", "How long ago the last moment was that is in the archive", lag);
+        out.gauge("backup_lag_seconds", "Age of the newest moment in the archive", lag);
         let has_fault = u64::from(shipped.fault.is_some());
         out.gauge(
             "backup_fault",
-            "Whether something is wrong with the archive until somebody mends it",
+            "Whether something is wrong with the archive until somebody fixes it",
             has_fault,
         );
         let bytes = found.survey.map_or(0, |survey| survey.bytes);
@@ -169,7 +169,7 @@ impl Backups {
         let since = ended.unwrap_or_else(|| unix_ms().saturating_sub(self.archive_lag_ms(None)));
         out.gauge(
             "backup_last_check_timestamp_seconds",
-            "When the last test restore ended that is known, or else the node started",
+            "When the last known test restore ended, or else when the node started",
             since / 1_000,
         );
         let has_failed = found.last_check.is_some_and(|check| check.failure.is_some());

@@ -106,7 +106,7 @@ impl Tester {
         // For metrics, which wait for nobody.
         self.surveys.look(&self.trial.site, OLDEST_FIGURES, Instant::now(), &self.runtime).await;
         tested.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the archive can't be tested now; it is tried again");
+            tracing::warn!(%error, "the archive can't be tested now; retrying");
             true
         })
     }

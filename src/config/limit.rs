@@ -183,7 +183,7 @@ impl FromStr for RateLimit {
             if !is_known {
                 let kinds = CallKind::ALL.map(CallKind::name).join(", ");
                 return Err(format!(
-                    "{part:?} is no part of a limit; write user=ci,calls=writes,per_second=100, where calls are one of {kinds}, or left out for all"
+                    "{part:?} is not part of a limit; write user=ci,calls=writes,per_second=100, where calls are one of {kinds}, or left out for all"
                 ));
             }
         }

@@ -485,7 +485,7 @@ impl FromStr for ByteSize {
         let digits = digits.trim();
         // `parse` alone would take a sign.
         if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(format!("{text:?} is no number of bytes; write 4096, 64KiB, 64MiB or 1GiB"));
+            return Err(format!("{text:?} is not a number of bytes; write 4096, 64KiB, 64MiB or 1GiB"));
         }
         let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
         bytes.map(Self).ok_or_else(|| format!("{text:?} is more bytes than can be counted"))

@@ -19,7 +19,7 @@ pub struct StorageConfig {
     pub write_buffer_bytes: usize,
     /// Bytes that are kept free on the disk of the data folder; zero switches that off.
     pub disk_reserve_bytes: u64,
-    /// Bytes that the state may take before what adds data is refused; zero is no bound but the disk.
+    /// Bytes that the state may take before writes that add data are refused; zero is no bound but the disk.
     pub quota_bytes: u64,
     /// The history that stays when the cluster compacts by itself; `None` if it does not.
     pub kept_history: Option<KeptHistory>,

@@ -197,7 +197,7 @@ fn unknown_key_is_refused_with_file_line_and_key() {
 fn wrong_type_in_file_is_refused_with_line_and_key() {
     let (_dir, path) = file("id = 1\nmax_key_bytes = \"4 kilobytes\"\n");
     let message = refusal(&["--config", &path]);
-    assert!(message.contains("line 2: max_key_bytes: \"4 kilobytes\" is no number of bytes"), "{message}");
+    assert!(message.contains("line 2: max_key_bytes: \"4 kilobytes\" is not a number of bytes"), "{message}");
 }
 
 #[test]

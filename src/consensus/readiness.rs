@@ -234,7 +234,7 @@ impl Lookout {
         }
     }
 
-    /// The index of what is committed, also by the word of a leader that could not make itself known here.
+    /// The index of what is committed, also according to a leader that could not make itself known here.
     async fn committed(&self, view: &View) -> Result<u64, ForwardError> {
         let Some((known, addr)) = view.leader_addr() else {
             return Err(ForwardError::NotLeader { leader: None });

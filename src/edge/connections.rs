@@ -77,7 +77,7 @@ pub type Examination = BoxFuture<'static, Result<(), Error>>;
 
 /// Tells strangers from known callers.
 pub trait Doorkeeper: Send + Sync {
-    /// Whether callers are asked who they are.
+    /// Whether authentication is enabled.
     fn asks(&self) -> bool;
 
     /// The caller who shows `authorization` or its certificate; `None` unless that is known at once.
@@ -256,7 +256,7 @@ impl Connections {
             tracing::warn!(
                 places = self.shares.clients,
                 refused,
-                "connections are refused, as clients have taken all places; raise `ulimit -n`"
+                "connections are refused, as clients have used up the limit on open files; raise `ulimit -n`"
             );
         }
     }
@@ -277,7 +277,7 @@ impl Connections {
         out.process_gauge("max_fds", "Files that the process may have open", descriptors::limit());
     }
 
-    /// The doorkeeper, while callers are asked who they are.
+    /// The doorkeeper, while authentication is enabled.
     fn asking(&self) -> Option<Arc<dyn Doorkeeper>> {
         self.keeper.get()?.0.upgrade().filter(|keeper| keeper.asks())
     }

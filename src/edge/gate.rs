@@ -203,7 +203,7 @@ impl Gate {
             }
             NoPlace::Held(held) => {
                 let reason = format!(
-                    "{asker} has {held} calls of the kind \"{}\" in progress on node {node}, and has to leave the other places to others",
+                    "{asker} has {held} calls of the kind \"{}\" in progress on node {node}, and has to leave room for others",
                     calls.name()
                 );
                 self.refusals.because(Bound::Share, Some(calls), reason, RETRY_AFTER)

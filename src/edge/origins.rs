@@ -44,7 +44,7 @@ pub type Header = (&'static str, String);
 pub enum Refusal {
     /// The node does not know the name by which it was called.
     #[error(
-        "this node does not know the host {0:?}, by which a foreign web page could call it; if it is one of its names, add it to allowed_hosts"
+        "this node does not know the host {0:?}, and refuses it to keep other sites' web pages out; if it is one of its names, add it to allowed_hosts"
     )]
     Host(String),
     /// A web page of another origin has sent the request.

@@ -205,7 +205,7 @@ fn a_file_takes_the_place_of_flags_and_variables() {
     }
     let nothing = Around::default();
     for (text, expected) in [
-        ("name: a\n b: c\n", "line 2: it is indented otherwise"),
+        ("name: a\n b: c\n", "line 2: it is indented differently"),
         ("name: a\nname: b\n", "line 2: name is set twice"),
         ("snapshot-count: many\n", "snapshot-count can't be \"many\": parse error"),
         ("pre-vote: 7\n", "pre-vote can't be 7"),

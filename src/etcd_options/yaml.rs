@@ -48,7 +48,7 @@ pub(super) fn read(text: &str) -> Result<Map<String, Value>, String> {
     let indent = lines.peek().map_or(0, |line| line.indent);
     let table = table(&mut lines, indent)?;
     match lines.next() {
-        Some(line) => Err(format!("line {}: it is indented otherwise than those before it", line.number)),
+        Some(line) => Err(format!("line {}: it is indented differently from those before it", line.number)),
         None => Ok(table),
     }
 }

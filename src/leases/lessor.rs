@@ -129,7 +129,7 @@ impl<L: Leader, F: Fn() -> Option<L> + Send> Lessor<'_, F> {
                 continue;
             }
             if let Err(error) = self.round(&mut clock, &upcoming).await? {
-                tracing::debug!(%error, "a lease tick did not take effect; it is tried again");
+                tracing::debug!(%error, "a lease tick did not take effect; retrying");
                 // The tick may still take effect, so time goes on from what is replicated.
                 if !Mutant::DeposedLessor.is_awake() {
                     clock = None;

@@ -145,10 +145,10 @@ impl Soundness {
         let damage = found.damage.as_deref().unwrap_or_default();
         Some(match &found.obstacle {
             None => format!(
-                "node {node} serves nobody, for its data is damaged: {damage}; it has the others send it everything anew, ask another node"
+                "node {node} serves no clients because its data is damaged: {damage}; it is fetching a new copy from the others, so ask another node"
             ),
             Some(obstacle) => {
-                format!("node {node} serves nobody, for its data is damaged: {damage}; {obstacle}")
+                format!("node {node} serves no clients because its data is damaged: {damage}; {obstacle}")
             }
         })
     }

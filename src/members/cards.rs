@@ -93,7 +93,7 @@ impl Members {
 
     async fn change_card(&self, change: MemberChange) {
         if let Err(error) = self.consensus.commit_own(Write::Member(change)).await {
-            tracing::debug!(%error, "the card of a member is not changed yet; it is tried again");
+            tracing::debug!(%error, "the card of a member is not changed yet; retrying");
         }
     }
 

@@ -28,7 +28,7 @@ async fn run(members: Weak<Members>) {
     while let Some(members) = members.upgrade() {
         let state = members.heed_certificate().await;
         if let Some(state) = state.filter(|_| state != told) {
-            tracing::error!("this node's certificate has ended, and {state}; put a new one in its place");
+            tracing::error!("this node's certificate has expired, and {state}; put a new one in its place");
         }
         told = state;
         drop(members);
@@ -58,7 +58,7 @@ impl Members {
             let handing = async { self.transfer_here(Some(self.successor_among(&successors).await?)).await };
             match handing.await {
                 Ok(leader) => tracing::info!(leader, "handed leadership over"),
-                Err(error) => tracing::warn!(%error, "nobody takes the leadership over yet"),
+                Err(error) => tracing::warn!(%error, "no other node has taken over as leader yet"),
             }
         }
         Some("it leaves the leadership to the others")

@@ -114,7 +114,7 @@ impl Members {
         if let Some(Invitation { cluster_id, log_end, run }) = greeting.invitation {
             let cluster_id = cluster_id
                 .parse()
-                .map_err(|error| Error::Invalid(format!("{cluster_id:?} is no id of a cluster: {error}")))?;
+                .map_err(|error| Error::Invalid(format!("{cluster_id:?} is not a cluster id: {error}")))?;
             self.node.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
                     JoinError::Restarted => "wrong_node",
@@ -245,7 +245,7 @@ pub(crate) async fn greet(
     let greeting = Greeting { invitation };
     let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, GREETING_PATIENCE).await?;
     serde_json::from_slice(&answer).map_err(|error| {
-        let reason = format!("it is no Kvorum node: {error}");
+        let reason = format!("it is not a Kvorum node: {error}");
         CallError::Broken { target: id, addr: addr.to_owned(), reason }
     })
 }

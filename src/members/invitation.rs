@@ -45,7 +45,7 @@ pub(super) async fn run(members: Weak<Members>, transport: Transport, mut view: 
                     if was_outside {
                         tracing::warn!(
                             node = id,
-                            "a member lost its data folder; it is sent everything anew and does not vote meanwhile"
+                            "a member lost its data folder; it gets a full copy and does not vote until then"
                         );
                     }
                 }

@@ -31,7 +31,7 @@ pub struct Application {
 /// Why a node was not taken in. Each message says what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotTakenIn {
-    /// The cluster asks who calls, and a new node has nothing to show.
+    /// The cluster requires a login, and a new node has nothing to show.
     #[error(
         "the cluster of node {id} at {addr} asks its callers who they are, and has no secret by which a new node is known: start all nodes with the same --cluster-secret-file, or add this one as a user with the role root, by `kvorum member add {mine} {my_addr} --promote`"
     )]

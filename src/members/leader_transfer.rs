@@ -88,7 +88,7 @@ impl Members {
                 return Err(Error::Conflict {
                     code: "unreachable_successor",
                     message: format!(
-                        "the certificate of node {id} has ended, so it can't take over; renew it first, or \
+                        "the certificate of node {id} has expired, so it can't take over; renew it first, or \
                          choose another node"
                     ),
                 });

@@ -165,7 +165,7 @@ pub(super) fn check_member(id: NodeId, addr: &str) -> Result<(), Error> {
         addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
     match port {
         Some(1_u16..) if addr.parse::<hyper::http::uri::Authority>().is_ok() => Ok(()),
-        Some(_) | None => Err(Error::Invalid(format!("{addr:?} is no address; give host:port"))),
+        Some(_) | None => Err(Error::Invalid(format!("{addr:?} is not an address; give host:port"))),
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) async fn run(members: Weak<Members>, mut seeking: watch::Receiver<boo
         if let Err(error) = members.ask_for_vote().await {
             let obstacle = error.to_string();
             if obstacle != told {
-                tracing::info!("this learner has no vote yet and goes on asking: {obstacle}");
+                tracing::info!("this learner has no vote yet and keeps asking: {obstacle}");
                 told = obstacle;
             }
         }

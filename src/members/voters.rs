@@ -133,7 +133,7 @@ impl Members {
             && (successor == id || membership.get_node(&successor).is_none())
         {
             return Err(Error::Invalid(format!(
-                "node {successor} is no member that could take the place of node {id}; add it as a learner first"
+                "node {successor} is not a member that could take the place of node {id}; add it as a learner first"
             )));
         }
         // Among the former voters too, if a change that takes it out was left half done.

@@ -146,7 +146,7 @@ fn check_handshake(connection: &Connection, is_for_peers: bool) -> Result<(), Re
         Failure::Service(Error::Unauthorized(reason.to_owned()))
     } else if !is_for_peers && !connection.is_for_clients() {
         Failure::invalid(if connection.client().speaks_tls {
-            "members may not call this on a connection of theirs; make one as clients do, by a handshake \
+            "members may not call this on a connection of theirs; make one as clients do, with a handshake \
              that does not name kvorum-peer"
         } else {
             "this port speaks TLS with clients: use https:// instead of http://"

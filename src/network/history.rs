@@ -111,7 +111,7 @@ pub(super) struct OldestAnswer {
     tag = "kv",
     params(
         ("key" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
-        ("limit" = Option<u64>, Query, description = "the most versions of a page; 100 if absent"),
+        ("limit" = Option<u64>, Query, description = "the most versions on a page; 100 if absent"),
         ("before" = Option<i64>, Query, description = "only versions of earlier revisions than this one"),
         ("keys_only" = Option<bool>, Query, description = "leave the values out"),
         ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),

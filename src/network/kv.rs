@@ -314,7 +314,7 @@ pub(super) struct CountAnswer {
         ("prefix" = Option<String>, Query, description = "only keys that begin with these bytes"),
         ("start" = Option<String>, Query, description = "only keys from this one on"),
         ("end" = Option<String>, Query, description = "only keys before this one; empty is no end"),
-        ("limit" = Option<u64>, Query, description = "the most keys of a page; 1000 if absent"),
+        ("limit" = Option<u64>, Query, description = "the most keys on a page; 1000 if absent"),
         ("cursor" = Option<String>, Query, description = "the cursor of the page before"),
         ("keys_only" = Option<bool>, Query, description = "leave the values out"),
         ("count_only" = Option<bool>, Query, description = "answer the number of keys"),

@@ -1,4 +1,4 @@
-//! `/v1/leases`: keys that go when nobody keeps them alive.
+//! `/v1/leases`: keys that expire unless they are kept alive.
 //!
 //! Times to live are whole seconds. The meaning of a lease and its end are the
 //! business of the layers below.

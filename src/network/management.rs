@@ -1,7 +1,7 @@
 //! Cluster management: the seed's calls and their v1 counterparts.
 //!
-//! They need the cluster's secret, if one is configured, or a user with the role `root` once callers
-//! are asked who they are.
+//! They need the cluster's secret, if one is configured, or a user with the role `root` once authentication
+//! is enabled.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ fn check_addr(addr: &str) -> Result<(), Failure> {
         Ok(())
     } else {
         let shown: String = addr.chars().take(64).collect();
-        Err(Failure::invalid(format!("{shown:?} is no address; write host:port, such as 10.0.0.1:21001")))
+        Err(Failure::invalid(format!("{shown:?} is not an address; write host:port, such as 10.0.0.1:21001")))
     }
 }
 

@@ -44,7 +44,7 @@ const PAGE: &str = "/docs/";
         (name = "simple", description = "JSON strings in, JSON strings out; reads are local unless asked otherwise"),
         (name = "kv", description = "raw bytes, conditions, pages; linearizable unless asked otherwise"),
         (name = "txn", description = "many operations in one call: all at one revision, or in bulk"),
-        (name = "leases", description = "keys that go when nobody keeps them alive"),
+        (name = "leases", description = "keys that expire unless they are kept alive"),
         (name = "management", description = "the cluster and its members"),
         (name = "status", description = "what a node says about itself"),
         (name = "docs", description = "this document"),

@@ -156,7 +156,7 @@ impl Links {
                 (vec![party(tls), ("owner", owner.to_owned())], expiry.seconds_left())
             })
         });
-        let help = "Seconds until the first certificate of its kind ends, less than zero once it has";
+        let help = "Seconds until the first certificate of its kind expires, negative once it has";
         out.gauges("tls_certificate_expiry_seconds", help, ends);
         let refused: Vec<(Labels, u64)> =
             self.all().map(|tls| (vec![party(tls)], tls.refused_files())).collect();

@@ -1,5 +1,5 @@
-//! The key by which members know each other where there is no cluster secret, once callers are asked who they
-//! are.
+//! The key by which members know each other where there is no cluster secret, once authentication is
+//! enabled.
 //!
 //! Such links may be plain text, and a stranger may listen at the address of a member that is away. So a call
 //! shows a pass in place of the key: a MAC of its sender, its receiver and the receiver's run. It is good at no

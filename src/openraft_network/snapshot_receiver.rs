@@ -177,7 +177,7 @@ fn check_names(files: &[SnapshotFile]) -> Result<(), ReceiveError> {
         let is_plain =
             matches!((parts.next(), parts.next()), (Some(Component::Normal(part)), None) if part == &**name);
         if !is_plain {
-            return Err(ReceiveError::Invalid(format!("{name:?} is no plain file name")));
+            return Err(ReceiveError::Invalid(format!("{name:?} is not a plain file name")));
         }
         if !seen.insert(name) {
             return Err(ReceiveError::Invalid(format!("{name:?} comes twice")));

@@ -42,7 +42,7 @@ const CLAIM: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The invitation is for an earlier run of the node.
-    #[error("this node was started anew after it had been asked; ask it again")]
+    #[error("this node was restarted after it had been asked; ask it again")]
     Restarted,
     /// The node belongs to another cluster, or the file system refuses.
     #[error(transparent)]
@@ -152,7 +152,7 @@ impl Suffrage {
             this.tell_raft();
             tracing::info!("this node has caught up and votes from now on");
             if let Err(error) = this.inner.data.has_caught_up() {
-                tracing::warn!(%error, "that this node has caught up can't be noted; the next start looks again");
+                tracing::warn!(%error, "can't record that this node has caught up; the next start looks again");
             }
         });
     }

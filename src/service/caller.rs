@@ -362,7 +362,7 @@ impl Caller {
         self.shown.is_some()
     }
 
-    /// Refuses a caller who is nobody where callers are asked who they are: before anything is read
+    /// Refuses a caller who is nobody where authentication is enabled: before anything is read
     /// or counted for it.
     ///
     /// # Errors
@@ -484,7 +484,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Whether the request is allowed while nobody is asked who calls.
+    /// Whether the request is allowed while authentication is off.
     fn check_secret(&self, request: Request<'_>, rules: &Rules) -> Result<(), Error> {
         if self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
             return Ok(());

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) async fn run(service: Weak<Service>) {
     while let Some(service) = service.upgrade().filter(|service| service.node.awaits_root()) {
         if let Err(error) = service.take_step_to_root().await {
-            tracing::debug!(%error, "authentication is not enabled yet; it is tried again");
+            tracing::debug!(%error, "authentication is not enabled yet; retrying");
             drop(service);
             tokio::time::sleep(PAUSE).await;
         }

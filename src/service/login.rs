@@ -79,8 +79,8 @@ impl Service {
         Ok(format!("{letters}.{index}"))
     }
 
-    /// Gives the members a key by which they know each other, unless they have one: once callers
-    /// are asked who they are, nobody may pass for a member who has none. It comes before the
+    /// Gives the members a key by which they know each other, unless they have one: once authentication
+    /// is enabled, nobody may pass for a member who has none. It comes before the
     /// first change of users, so that all members have it before it counts.
     pub(super) async fn share_members_key(&self, patience: Duration) -> Result<(), Error> {
         if self.node.store.rules().members_key().is_some() {

@@ -48,7 +48,7 @@ pub struct DiskVitals {
     pub applies: Buckets,
     /// Bytes of the state on disk; with a quota for it, those that count against that.
     pub state_bytes: u64,
-    /// How large the state could get by the quota and on this disk before what adds data is refused.
+    /// How large the state could get by the quota and on this disk before writes that add data are refused.
     pub largest_state_bytes: u64,
 }
 
@@ -172,7 +172,7 @@ impl Service {
             u64::from(self.consensus.trouble().is_none()),
         );
         let changes = self.consensus.counters.leader_changes.get();
-        out.counter("raft_leader_changes", "Leaders that this node saw begin", changes);
+        out.counter("raft_leader_changes", "Leader changes that this node has seen", changes);
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
         out.gauge("raft_is_voter", "Whether this node has a vote (0 or 1)", is_voter);
         out.gauge("raft_voters", "Voters in the membership", metrics.membership_config.voter_ids().count());
@@ -212,7 +212,7 @@ impl Service {
         out.gauge("watch_queue_bytes", "Bytes of changes that wait for slow clients", watch.queue_bytes);
         out.gauge("watch_recent_bytes", "Bytes of the newest changes in memory", watch.recent_bytes);
         out.counter("watch_events", "Changes handed to watchers", watch.events);
-        out.counter("watch_fell_behind", "Watchers whose client read too slowly, times", watch.fell_behind);
+        out.counter("watch_fell_behind", "Times that a watcher's client read too slowly", watch.fell_behind);
         out.counter("watch_catch_up_turns", "Pieces of history read for watchers", watch.catch_up_turns);
         out.counter("watch_disk_reads", "Reads of changes from disk for watchers", watch.disk_reads);
         out.counter("watch_compacted", "Watchers ended by a compaction", watch.compacted);
@@ -253,9 +253,13 @@ impl Service {
         let space = &self.node.space;
         out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
         out.gauge("disk_total_bytes", "Bytes of the data folder's disk", space.room().total);
-        out.gauge("disk_reserve_bytes", "Free bytes below which what adds data is refused", space.reserve());
+        out.gauge(
+            "disk_reserve_bytes",
+            "Free bytes below which writes that add data are refused",
+            space.reserve(),
+        );
         if let Some((used, most)) = self.upkeep.allowance.read() {
-            let help = "Bytes that the state may take before what adds data is refused";
+            let help = "Bytes that the state may take before writes that add data are refused";
             out.gauge("state_quota_bytes", help, most);
             out.gauge("state_quota_used_bytes", "Bytes of the state that count against its quota", used);
         }
@@ -279,7 +283,7 @@ impl Service {
         out.counter("scrubbed_bytes", "Bytes of the state that were read for their checksums", scrubbed);
         out.gauge(
             "data_rebuilt_timestamp_seconds",
-            "When this node's data was damaged last and sent anew, in seconds since 1970, or 0",
+            "When this node's data was last repaired, in seconds since 1970, or 0",
             soundness.rebuilt_ms.unwrap_or(0) / 1_000,
         );
     }

@@ -123,12 +123,12 @@ impl Service {
         self.upkeep.allowance.read()
     }
 
-    /// Whether callers are asked who they are, as far as this node knows.
+    /// Whether authentication is enabled, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
         self.node.awaits_root() || self.node.store.rules().is_enabled()
     }
 
-    /// Waits until this node knows whether callers are asked who they are.
+    /// Waits until this node knows whether authentication is enabled.
     ///
     /// The leader changes the members for any of them that asks. Without a secret, one that was away when
     /// authentication was enabled, or is new, would ask for strangers too.

@@ -122,7 +122,7 @@ pub enum DataDirError {
     #[error("{} is a node's data folder already; choose another folder, or move this one away", .0.display())]
     Taken(PathBuf),
     /// There is no data folder.
-    #[error("{} is no data folder: it has no IDENTITY file", .0.display())]
+    #[error("{} is not a data folder: it has no IDENTITY file", .0.display())]
     Missing(PathBuf),
     /// The state that a new cluster was to be made of is gone.
     #[error(

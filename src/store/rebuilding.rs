@@ -200,9 +200,12 @@ pub fn begin(data: &DataDir, space: &Space, note: Rebuilding, scope: Scope<'_>) 
     };
     if let Scope::State(ground) = scope {
         begin_anew(data, ground)?;
-        tracing::warn!(damage, "this node's state is damaged, and made anew of snapshot and log; {rest}");
+        tracing::warn!(damage, "this node's state is damaged, and is rebuilt from snapshot and log; {rest}");
     } else {
-        tracing::warn!(damage, "this node's log is damaged, and the others send it everything anew; {rest}");
+        tracing::warn!(
+            damage,
+            "this node's log is damaged, and the others are sending it a full copy; {rest}"
+        );
     }
     Rebuilding { stage: Stage::Done, snapshot: None, together: note.together + 1, ..note }.write(data)
 }

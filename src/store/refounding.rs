@@ -5,7 +5,7 @@
 //! next time, it makes itself the only member, at the address with which it was started. Its log
 //! begins behind the state: whoever joins later has to be sent a snapshot, for no log leads there.
 //!
-//! A crash may come at any moment. As long as `IDENTITY` says so, each start begins anew with what lies
+//! A crash may come at any moment. As long as `IDENTITY` says so, each start starts over with what lies
 //! there. It says something else only once state and log are on disk, by naming the new cluster.
 //! The new cluster has an id of its own, so that members of the former one are refused as those of any other.
 //!

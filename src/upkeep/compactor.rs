@@ -41,7 +41,7 @@ pub(super) async fn run(upkeep: Weak<Upkeep>, kept: KeptHistory, mut view: watch
         if let Some(revision) = due.filter(|_| upkeep.consensus.is_leader())
             && let Err(error) = upkeep.compact_as_leader(revision).await
         {
-            tracing::debug!(revision, %error, "old revisions are not compacted yet; it is tried again");
+            tracing::debug!(revision, %error, "old revisions are not compacted yet; retrying");
         }
         drop(upkeep);
         let has_ended = tokio::time::timeout(pause(kept), view.wait_for(|_| false)).await.is_ok();
@@ -110,7 +110,7 @@ impl Upkeep {
             return Err(ForwardError::Unavailable(reason));
         }
         self.consensus.read_index.get_as_leader().await?;
-        // It needs a right once callers are asked who they are. Members of an older release know no
+        // It needs a right once authentication is enabled. Members of an older release know no
         // author, and no users.
         let has_authors = self.node.feature_level() >= NAMED_LEVEL;
         let author = if has_authors { Author::Operator } else { Author::Anyone };

@@ -111,7 +111,7 @@ impl Upkeep {
             space.keep_ballast()
         });
         if let Ok(Err(error)) = looked.await {
-            tracing::warn!(%error, "the disk can't be looked after");
+            tracing::warn!(%error, "the disk can't be checked");
         }
     }
 
@@ -126,7 +126,7 @@ impl Upkeep {
     /// Sets the alarms of this node and of those that are gone.
     async fn tell_of_alarms(&self, silent: &mut Silent) {
         if let Err(error) = self.tell_of_space().await {
-            tracing::debug!(%error, "an alarm can't be set yet; it is tried again");
+            tracing::debug!(%error, "an alarm can't be set yet; retrying");
         }
         self.disarm_for_absent(silent).await;
     }
@@ -146,13 +146,13 @@ impl Upkeep {
             tracing::warn!(
                 used,
                 quota,
-                "the state has outgrown `quota_bytes`: the cluster refuses what adds data until there is room again; delete and compact, or raise the quota"
+                "the state has outgrown `quota_bytes`: the cluster refuses writes that add data until there is room again; delete and compact, or raise the quota"
             );
         } else if raise {
             tracing::warn!(
                 free,
                 reserve,
-                "the disk is nearly full: the cluster refuses what adds data until there is room again; delete and compact, or enlarge the disk"
+                "the disk is nearly full: the cluster refuses writes that add data until there is room again; delete and compact, or enlarge the disk"
             );
         } else {
             tracing::info!(free, reserve, "there is room again");

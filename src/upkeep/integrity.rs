@@ -6,8 +6,8 @@
 //! whoever needs them, or by a reading of everything once a day.
 //!
 //! A node judges itself alone, and never by one look. It is damaged if a majority of all voters agrees on
-//! another hash, or if damage was met twice. Then it withdraws; see `withdrawal`. Its state is made anew
-//! out of its own log, or of what another member sends; see `supply`. Its log goes only if all other voters
+//! another hash, or if damage was met twice. Then it withdraws; see `withdrawal`. Its state is rebuilt
+//! from its own log, or of what another member sends; see `supply`. Its log goes only if all other voters
 //! have everything; see `others`. If copies differ and no majority says which is right, all nodes say so
 //! and go on.
 
@@ -144,7 +144,7 @@ impl Integrity {
                 && found.confirms(me)
                 && let Err(error) = self.node.store.confirm_copy()
             {
-                tracing::warn!(%error, "that this node's data is confirmed can't be noted");
+                tracing::warn!(%error, "can't record that this node's data is confirmed");
             }
             return;
         }

@@ -51,7 +51,7 @@ impl Upkeep {
         match self.consensus.propose(counting.encode(), deadline).await {
             Ok(outcome) => outcome.result == OutcomeResult::Nothing,
             Err(error) => {
-                tracing::debug!(%error, "the keys of a quota are not counted yet; it is tried again");
+                tracing::debug!(%error, "the keys of a quota are not counted yet; retrying");
                 false
             }
         }

@@ -7,7 +7,7 @@
 //! No snapshot is built while one is being sent, so that the receiver finds the log where its snapshot ends.
 //! That has a bound: once the log takes more than the state does, or the disk runs short, a follower that
 //! holds it up is sent a snapshot, or the next one. Log that is not archived yet is kept too, on a part of
-//! the free disk; if that is not enough, the archive begins anew with a copy of the state.
+//! the free disk; if that is not enough, the archive starts over with a copy of the state.
 
 use crate::config::Config;
 use crate::store::Space;

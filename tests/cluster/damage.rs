@@ -351,7 +351,7 @@ async fn a_node_whose_last_batch_is_damaged_says_so_and_waits_until_the_others_h
     cluster.node(2).kill();
     damage_log(&cluster, 2, 10);
     cluster.node(2).start().await;
-    until_status_says(&cluster, "for its log is damaged; voters [3] do not answer; start them").await;
+    until_status_says(&cluster, "because its log is damaged; voters [3] do not answer; start them").await;
     cluster.put(2, "k", "v").await.error(503, "unavailable");
     cluster.node(3).start().await;
     until_mended(&cluster, 2).await;
@@ -395,7 +395,7 @@ async fn two_damaged_logs_lose_nothing_by_the_command_that_the_status_names() {
     }
     until_status_says(
         &cluster,
-        "are no majority: stop all nodes and make a new cluster of their folders (`kvorum recover`)",
+        "are not a majority: stop all nodes and make a new cluster of their folders (`kvorum recover`)",
     )
     .await;
     assert_eq!(cluster.node(1).terminate().await.0, Some(0));

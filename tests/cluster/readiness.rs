@@ -152,7 +152,7 @@ async fn a_node_that_hears_nothing_says_so_and_ends_its_watches() {
     assert_ended_with(without, "etcdserver: server stopped").await;
     let revision = cluster.put(leader, "k", "v").await.ok().json()["revision"].clone();
     let (message, _) = cluster.put(deaf, "k", "lost").await.error(503, "unavailable");
-    assert!(message.contains(&format!("nothing of it arrives at node {deaf}")), "{message}");
+    assert!(message.contains(&format!("its messages don't reach node {deaf}")), "{message}");
     cluster.http.get(cluster.addr(deaf), "/v1/kv/k").await.error(503, "unavailable");
     assert_eq!(cluster.status(leader).await.revision, revision);
 

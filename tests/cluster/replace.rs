@@ -148,7 +148,7 @@ async fn a_node_that_is_not_taken_in_says_why_and_what_to_do() {
     assert_eq!(cluster.members(1).await.members.len(), 1);
 }
 
-/// Has the cluster ask who calls, and gives the `Authorization` of its administrator.
+/// Has the cluster require a login, and gives the `Authorization` of its administrator.
 async fn guard(cluster: &TestCluster) -> String {
     for (path, body) in [
         ("user/add", json!({ "name": "root", "password": "p" })),

@@ -15,7 +15,7 @@ use super::support::http::Http;
 
 const PASSWORD: &str = "correct-horse-battery-staple-battery-staple";
 
-/// A cluster that asks who calls: `bob` may read and write what begins with `b/`. Its own client has
+/// A cluster that requires a login: `bob` may read and write what begins with `b/`. Its own client has
 /// the secret, and may do everything.
 async fn guarded(nodes: u64) -> TestCluster {
     let builder = Builder::new().secret("the-secret-of-the-cluster");

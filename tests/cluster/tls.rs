@@ -466,7 +466,7 @@ async fn end_certificates(certificates: &Certificates, cluster: &TestCluster, id
 async fn goes_on(cluster: &TestCluster, leader: u64) {
     eventually("the leader says that it goes on", async || {
         let log = cluster.nodes[&leader].log();
-        if log.contains("certificate has ended, and it goes on") { Ok(()) } else { Err(log) }
+        if log.contains("certificate has expired, and it goes on") { Ok(()) } else { Err(log) }
     })
     .await;
 }

@@ -161,7 +161,7 @@ export class Cluster {
     return (await this.must('POST', '/v1/leases', { ttl })).data.id;
   }
 
-  // leader gives the id of the node that leads by the word of one that runs, once that is not `former`.
+  // leader gives the id of the node that leads according to one that runs, once that is not `former`.
   leader(former = null) {
     return until('there is a leader', async () => {
       const { data } = await this.call('GET', '/v1/status');

@@ -52,7 +52,7 @@ fn with_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
     };
     let url = Url::parse(endpoint.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
     let url = url.ok_or_else(|| {
-        format!("the endpoint {endpoint:?} (AWS_ENDPOINT_URL) is no address; write https://HOST:PORT")
+        format!("the endpoint {endpoint:?} (AWS_ENDPOINT_URL) is not an address; write https://HOST:PORT")
     })?;
     let allows_http = AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp);
     if url.scheme() == "http" && !is_yes(settings.get_config_value(&allows_http)) {

@@ -1,4 +1,4 @@
-//! `auth`: whether callers are asked who they are, and what a user may do.
+//! `auth`: whether authentication is enabled, and what a user may do.
 
 use std::ffi::OsString;
 
@@ -63,7 +63,7 @@ pub enum AuthAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Tell whether callers are asked who they are
+    /// Tell whether authentication is enabled
     #[command(after_help = STATUS_HELP)]
     Status {
         #[command(flatten)]
@@ -210,7 +210,7 @@ async fn refuse_unproven_members(client: &Client) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "nodes {open:?} can't tell members from strangers, who could so get all data; nothing was changed"
+        "nodes {open:?} can't tell members from strangers, who could get all data that way; nothing was changed"
     );
     Err(Failure::failed("unproven_members", message).hint(
         "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and end any \

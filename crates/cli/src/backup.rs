@@ -47,7 +47,7 @@ In a folder the file is called kvorum-REVISION-TIME.backup. It appears when it i
 on disk; until then it is FILE.part, which the next run clears if this one is killed. Only its
 owner can read it: it holds all data, the hashes of passwords, and the key by which nodes know
 each other. So it needs the cluster's secret if there is one, or a user with the role root where
-callers are asked who they are."
+authentication is enabled."
 );
 const VERIFY_HELP: &str = help!(
     "  kvorum backup verify /backup/*.backup

@@ -68,7 +68,7 @@ impl Fault {
         Self::of(error).or_else(|| ended().then_some(Self::Closed))
     }
 
-    /// True if the same will happen again until somebody mends it. A server that only ended the connection
+    /// True if the same will happen again until somebody fixes it. A server that only ended the connection
     /// may be starting anew, or have no place for the moment.
     pub fn lasts(&self) -> bool {
         !matches!(self, Self::Closed)

@@ -51,7 +51,7 @@ pub struct Grant {
     pub keys: Range,
 }
 
-/// Whether callers are asked who they are.
+/// Whether authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuthStatus {
     /// True if they are.

@@ -42,7 +42,7 @@ pub struct ArchiveStatus {
     pub last_check: Option<TestRestore>,
     /// Why the archive can't be written or read now, and what to do.
     pub failure: Option<String>,
-    /// The trouble with the archive that lasts until somebody mends it, and how to.
+    /// The trouble with the archive that lasts until somebody fixes it, and how to.
     #[serde(default)]
     pub fault: Option<String>,
 }

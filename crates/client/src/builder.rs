@@ -159,7 +159,7 @@ impl Builder {
 
     /// The cluster's secret. Calls that manage the cluster show it, and after it the user's
     /// credentials if it is not believed. For a client without user and token, so do looks at the
-    /// cluster and calls for users and roles, but only if the cluster asks who calls.
+    /// cluster and calls for users and roles, but only if the cluster requires a login.
     #[must_use]
     pub fn cluster_secret(mut self, secret: impl Into<String>) -> Self {
         self.secret = Some(secret.into());

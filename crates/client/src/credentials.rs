@@ -3,7 +3,7 @@
 //! A client may have two kinds: those of a user (a name with a password, or a token) and the
 //! cluster's secret. The secret goes with calls that manage the cluster, and never with those for
 //! keys. Where the cluster and its users are looked after it stands in for a missing user, and is
-//! sent only if the cluster asks who calls: it is an operator's way back in. It stands in for any user
+//! sent only if the cluster requires a login: it is an operator's way back in. It stands in for any user
 //! in a change there if the node asks for the secret itself, as it does before authentication is enabled.
 
 use base64::Engine as _;

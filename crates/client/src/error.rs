@@ -24,7 +24,7 @@ pub enum Error {
         /// The cluster's words.
         message: String,
     },
-    /// The cluster asks who calls, and was told nothing, or nothing that it believes. The call
+    /// The cluster requires a login, and was told nothing, or nothing that it believes. The call
     /// was not carried out.
     #[error("{message}")]
     Unauthenticated {

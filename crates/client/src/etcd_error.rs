@@ -24,7 +24,7 @@ type Known = (&'static str, u16, &'static str, Option<&'static str>);
 const KNOWN: [Known; 24] = [
     // The client sends no empty name, so that this is about the caller.
     ("user name is empty", 401, "unauthenticated", Some("this cluster requires a login")),
-    ("invalid auth token", 401, "invalid_token", Some("the token is not valid, or not any more")),
+    ("invalid auth token", 401, "invalid_token", Some("the token is invalid or has expired")),
     (
         "revision of auth store is old",
         401,

@@ -155,7 +155,7 @@ impl Alarm {
     pub const CORRUPT: i32 = 2;
 }
 
-/// Users and roles, and whether clients have to say who they are.
+/// Users and roles, and whether authentication is enabled.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Auth {
     /// Whether they do.

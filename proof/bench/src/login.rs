@@ -1,4 +1,4 @@
-//! The user of a run, for servers that ask who calls.
+//! The user of a run, for servers that require a login.
 //!
 //! It logs in once, before the first operation, and shows the token with all of them, as programs do
 //! that call often.

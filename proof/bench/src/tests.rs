@@ -39,7 +39,7 @@ struct Fake {
     operations: AtomicU64,
     faults: Option<(u64, Fault)>,
     role: &'static str,
-    /// The token that it wants to see, if it asks who calls.
+    /// The token that it wants to see, if it requires a login.
     token: Option<&'static str>,
 }
 

@@ -48,7 +48,7 @@ pub enum Reply {
     },
     /// To a change of users and roles, and to a login.
     Done(Option<pb::ResponseHeader>),
-    /// To the question whether callers are asked who they are.
+    /// To the question whether authentication is enabled.
     AuthStatus(pb::AuthStatusResponse),
     /// Names of users or roles.
     Names(Option<pb::ResponseHeader>, Vec<String>),

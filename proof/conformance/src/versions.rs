@@ -72,7 +72,7 @@ pub const CHANGES: [Change; 8] = [
     },
     Change {
         since: (3, 6),
-        reason: "every call but a login asks who calls, and every operation of a transaction for its right, \
+        reason: "every call but a login needs a user, and every operation of a transaction for its right, \
                  at every depth; releases before 3.5.28 let callers pass, which was mended for security",
         concerns: |at| {
             let was_open = match &at.call.step {

@@ -49,7 +49,7 @@ struct Slot {
 /// All nodes of a run.
 pub(crate) struct Cluster {
     root: PathBuf,
-    /// True if nodes ask who calls.
+    /// True if nodes require a login.
     pub(crate) has_users: bool,
     configs: BTreeMap<NodeId, Config>,
     slots: RefCell<BTreeMap<NodeId, Slot>>,

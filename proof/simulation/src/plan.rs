@@ -102,7 +102,7 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Fault>,
     /// Faults at once.
     pub(crate) nemeses: usize,
-    /// True if nodes ask who calls, and a user's right is taken away and given back.
+    /// True if nodes require a login, and a user's right is taken away and given back.
     pub(crate) has_users: bool,
     /// Longest pause between two faults, in milliseconds.
     pub(crate) calm_ms: usize,

@@ -1,4 +1,4 @@
-//! The users of a run whose nodes ask who calls.
+//! The users of a run whose nodes require a login.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl User {
 /// The role of the workers.
 const WORK: &str = "work";
 
-/// Adds the users, and lets nodes ask who calls; false if they don't.
+/// Adds the users, and lets nodes require a login; false if they don't.
 pub(crate) async fn introduce(cluster: &Rc<Cluster>) -> bool {
     let worker = User::Worker.name().to_owned();
     let mut changes = vec![

@@ -39,7 +39,7 @@ pub struct Options {
     /// Disks say that they have synced and have not, so that a loss of power must break a promise
     #[arg(long, conflicts_with = "ledger")]
     pub lying_disks: bool,
-    /// Whether nodes ask who calls, and clients are users [default: by the seed]
+    /// Whether nodes require a login, and clients are users [default: by the seed]
     #[arg(long)]
     pub users: Option<bool>,
     /// Whether all links speak TLS [default: by the seed]
@@ -72,7 +72,7 @@ pub struct Plan<'o> {
     /// The folder for all of the run.
     pub(crate) folder: PathBuf,
     pub(crate) faults: Vec<Fault>,
-    /// True if nodes ask who calls.
+    /// True if nodes require a login.
     pub(crate) has_users: bool,
     /// True if all links speak TLS.
     pub(crate) has_tls: bool,

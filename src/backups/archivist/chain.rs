@@ -100,7 +100,7 @@ impl Archivist {
         if let Err(Trouble::Gap(reason)) = shipped {
             tracing::warn!(
                 reason,
-                "the log does not lead on from the archive, which begins anew with a copy of the state"
+                "the log does not continue from the archive, which starts over with a copy of the state"
             );
             self.chain = Chain::Broken;
             return Ok(None);

@@ -1,6 +1,6 @@
 //! Copies of the state on their way into the archive, beside the log.
 //!
-//! A copy is made when the last one is old, and when the log does not lead on from the archive. Then another
+//! A copy is made when the last one is old, and when the log does not continue from the archive. Then another
 //! chain begins behind it. Meanwhile another leader, which has kept more of the log, may go on with the old
 //! chain, and no copy may appear in the middle of a segment. So the first copy of a chain is sent and held,
 //! and finished only by a leader that can't go on with the old chain either.
@@ -143,7 +143,7 @@ impl Archivist {
 
     fn put_copy_off(&mut self, trouble: &Trouble) {
         self.copies.put_off(COPY_PAUSE, trouble.to_string());
-        tracing::warn!(error = %trouble, pause = ?self.copies.pause, "the state can't be copied to the archive now; it is tried again after a pause");
+        tracing::warn!(error = %trouble, pause = ?self.copies.pause, "the state can't be copied to the archive now; retrying after a pause");
         self.desk.progress.update(|figures| figures.failures_total += 1);
     }
 }

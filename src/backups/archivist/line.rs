@@ -135,7 +135,7 @@ impl Archivist {
         if !archive.bases().await?.iter().any(|base| base.begin == link.base.begin) {
             tracing::warn!(
                 cluster = archive.cluster_id(),
-                "the last copy of the state has gone from the archive, which begins anew with another one"
+                "the last copy of the state has gone from the archive, which starts over with another one"
             );
             self.chain = Chain::Broken;
             return Ok(());
@@ -216,6 +216,6 @@ fn is_spoiled(error: &ArchiveError) -> bool {
 
 /// Takes note of an object that can't be gone on from.
 fn spoiled_by(error: &ArchiveError) -> LineEnd {
-    tracing::warn!(%error, "the archive can't be gone on with; it begins anew with a copy of the state");
+    tracing::warn!(%error, "the archive can't be continued; it starts over with a copy of the state");
     LineEnd::Spoiled
 }

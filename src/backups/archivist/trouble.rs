@@ -13,7 +13,7 @@ pub(super) enum Trouble {
     #[error(transparent)]
     Target(#[from] ArchiveError),
     /// The log behind the archive's end can't be shipped any more.
-    #[error("the log does not lead on from the archive: {0}")]
+    #[error("the log does not continue from the archive: {0}")]
     Gap(&'static str),
     /// The folder of the target is another one, without the archive.
     #[error(
@@ -24,7 +24,7 @@ pub(super) enum Trouble {
         cluster: String,
     },
     /// The disk has no room for what a copy of the state keeps there.
-    #[error("the state is not copied to the archive: this node's disk runs short; make room on it")]
+    #[error("the state is not copied to the archive: this node's disk is nearly full; make room on it")]
     Short,
     /// This node can't read its own log or state.
     #[error("this node can't read what is to be archived: {0}")]

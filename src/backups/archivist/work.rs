@@ -158,7 +158,7 @@ impl Archivist {
         let (has_failed, archive) = (failure.is_some(), &self.desk.options.target);
         match &failure {
             Some(error) if !self.is_failing => {
-                tracing::warn!(error, archive, "nothing can be archived now; it is tried again and again");
+                tracing::warn!(error, archive, "nothing can be archived now; retrying until it works");
             }
             None if self.is_failing => {
                 tracing::info!(archive, "the archive goes on");

@@ -52,7 +52,8 @@ impl Replay {
 
     /// Sentences for the operator.
     pub(super) fn remarks(&self) -> Vec<String> {
-        let around = self.obstacles.iter().map(|obstacle| format!("{obstacle}; another way led around it"));
+        let around =
+            self.obstacles.iter().map(|obstacle| format!("{obstacle}; the restore worked around it"));
         let Replayed { base, revision, end_fault, .. } = &self.made;
         let users = (base.revision > *revision).then(|| {
             let time = written_time(base.time_ms);

@@ -215,7 +215,7 @@ impl Candidate {
 
 /// The question which one is meant, with all that there are and a command that shows one of them.
 async fn refusal(all: &[Candidate], args: &SourceArgs, location: &str) -> Failure {
-    let mut message = format!("{location} has several clusters, and it is not said which one is meant:");
+    let mut message = format!("{location} has several clusters, and none was chosen:");
     for candidate in all {
         let _ = write!(message, "\n  {}", candidate.described().await);
     }

@@ -10,7 +10,7 @@
 //! - **Leases** begin anew with all of their time, as etcd's own restore lets them: nobody has renewed
 //!   them since. etcd keeps no history of them, so they are those of the file's end, and a key of an
 //!   earlier revision may have had one that ended since. It stays then, without a lease.
-//! - **Users, roles, and whether callers are asked who they are** have no history either. They come with
+//! - **Users, roles, and whether authentication is enabled** have no history either. They come with
 //!   a new key by which members know each other, or else everybody could pass for one.
 //! - **Alarms** are dropped: they speak of the disks and the data of members that are gone. A node finds
 //!   out about its own disk by itself.

@@ -149,7 +149,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
     let Recovered { revision, bumped, asks_callers, proven } =
         chosen.recover(laid, &beyond).map_err(|failure| {
             failure
-                .hint("the node does not start before this has ended: mend the cause, and repeat the command")
+                .hint("the node does not start before this has ended: fix the cause, and repeat the command")
         })?;
     if let (Some(Laid { mended, .. }), Some(proven)) = (laid, proven) {
         let taken = if mended == 0 {
@@ -316,15 +316,15 @@ fn name_of(way: &Way) -> &'static str {
 /// Says how the state of the folder that is taken is made anew.
 fn told(way: &Way, others: &[&Left]) -> String {
     match way {
-        Way::Log => "Its state is made anew out of its log.".to_owned(),
+        Way::Log => "Its state is rebuilt from its log.".to_owned(),
         Way::Copy(from) => match others.iter().find(|other| from.starts_with(other.data.root())) {
             Some(other) => {
-                format!("Its state is made anew out of that in {} and its log.", other.data.root().display())
+                format!("Its state is rebuilt from the one in {} and its log.", other.data.root().display())
             }
-            None => "Its state is made anew out of its snapshot and its log.".to_owned(),
+            None => "Its state is rebuilt from its snapshot and its log.".to_owned(),
         },
         Way::Mended(_) => {
-            "Its state is made anew out of a copy in which single bits had flipped: the checksums tell which."
+            "Its state is rebuilt from a copy in which single bits had flipped: the checksums tell which."
                 .to_owned()
         }
         Way::Together(_) => {
@@ -469,9 +469,9 @@ impl Left {
         let end = beyond.map(|last| last.log_id).or(self.holds.end);
         let (last, committed) = (end.map_or(0, |end| end.index), self.holds.committed);
         let loss = if may_lack && (self.holds.log != Part::Whole || beyond.is_some()) {
-            "Writes that only missing nodes or damaged parts of logs had are lost. Nothing here tells if there are any."
+            "Writes that only missing nodes or damaged parts of logs had are lost. There is no way to tell whether there are any."
         } else if may_lack {
-            "Writes that only missing nodes had confirmed are lost. Nothing here tells if there are any."
+            "Writes that only missing nodes had confirmed are lost. There is no way to tell whether there are any."
         } else {
             "No acknowledged write is lost: the missing nodes could not confirm one alone."
         };

@@ -89,7 +89,7 @@ impl SourceArgs {
         if !self.keep_revisions {
             return Ok(());
         }
-        let message = format!("{from} is no snapshot of etcd, and --keep-revisions is for these alone");
+        let message = format!("{from} is not an etcd snapshot, and --keep-revisions works only with those");
         Err(unusable(message).hint("leave it out, or name what `kvorum migrate --save` made"))
     }
 

@@ -200,7 +200,7 @@ fn revisions_stay_as_they_are_for_a_cluster_that_follows_an_etcd_alone() {
     assert_eq!(store.get(b"a", Some(3)).unwrap().record.unwrap().value, "3");
 
     let refused = keep(&write_backup(dir.path())).unwrap_err();
-    assert!(refused.message.contains("no snapshot of etcd"), "{refused:?}");
+    assert!(refused.message.contains("not an etcd snapshot"), "{refused:?}");
 }
 
 #[test]

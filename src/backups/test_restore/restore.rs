@@ -99,7 +99,7 @@ impl Trial {
         let replayed = runtime.block_on(async {
             tokio::select! {
                 replayed = rested(self.replay(&scratch, &store)) => replayed,
-                () = self.runs_short() => Err("the disk runs short; make room there".to_owned()),
+                () = self.runs_short() => Err("the disk is nearly full; make room there".to_owned()),
                 () = answer.closed() => Err("the node stops".to_owned()),
             }
         })?;
@@ -123,7 +123,7 @@ impl Trial {
             };
             match outcome {
                 Err(ReplayError::Archive(error @ ArchiveError::Store { .. })) if attempt < ATTEMPTS => {
-                    tracing::info!(%error, "a test restore is begun anew");
+                    tracing::info!(%error, "a test restore starts over");
                 }
                 outcome => return outcome.map_err(text),
             }

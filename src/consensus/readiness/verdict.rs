@@ -41,7 +41,7 @@ impl Standing {
             }
             Self::NoLeader(reason) => format!("no leader confirms that it leads: {reason}"),
             Self::Unreached(leader) => format!(
-                "node {leader} leads, and nothing of it arrives at node {node}; check the address at which node {node} is a member, and the network"
+                "node {leader} is the leader, but its messages don't reach node {node}; check the address at which node {node} is a member, and the network"
             ),
             Self::Removed => format!(
                 "node {node} was removed from the cluster; stop it, or add it again with its data folder"

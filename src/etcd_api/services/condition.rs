@@ -1,5 +1,5 @@
 //! A node as its probes see it: they are told what a client would find out if it called. They show no
-//! credentials, and so get no reasons where callers are asked who they are.
+//! credentials, and so get no reasons where authentication is enabled.
 
 use super::figures;
 use crate::command::Alarm;

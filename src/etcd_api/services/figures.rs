@@ -16,11 +16,11 @@ pub(super) fn add(vitals: &Vitals, out: &mut Figures) {
     out.gauge("etcd_server_has_leader", "Whether there is a leader (0 or 1)", u64::from(vitals.has_leader));
     out.gauge("etcd_server_is_leader", "Whether this member leads (0 or 1)", u64::from(vitals.is_leader));
     out.gauge("etcd_server_is_learner", "Whether it has no vote (0 or 1)", u64::from(vitals.is_learner));
-    out.counter("etcd_server_leader_changes_seen", "Leaders that were seen to begin", vitals.leader_changes);
+    out.counter("etcd_server_leader_changes_seen", "Leader changes seen", vitals.leader_changes);
     out.counter("etcd_server_proposals_committed", "Log entries that are committed", vitals.committed_index);
     out.counter("etcd_server_proposals_applied", "Log entries that are applied", vitals.applied_index);
     out.gauge("etcd_server_proposals_pending", "Writes that wait for their outcome", vitals.waiting_writes);
-    let failed = "Writes that were in order and not carried out, or whose outcome is unknown";
+    let failed = "Valid writes that were not carried out, or whose outcome is unknown";
     out.counter("etcd_server_proposals_failed", failed, vitals.failed_writes);
 
     out.times("etcd_disk_wal_fsync_duration_seconds", "Synced writes of the log", vitals.disk.log_syncs);

@@ -289,7 +289,7 @@ impl QueuePosition {
             match left {
                 Ok(()) | Err(Error::LeaseNotFound { .. }) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "a place that was given up is still taken; it is tried again");
+                    tracing::debug!(%error, "a place that was given up is still taken; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }

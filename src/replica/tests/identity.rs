@@ -16,7 +16,7 @@ use crate::watch::WatchRequest;
 
 const SECRET: &str = "5f1d8c0b7a3e49d2b6c4e8f09a7d3b15";
 
-/// A node that asks who calls: `root` and `bob`, who may read and write `b`, and `prom`, who may
+/// A node that requires a login: `root` and `bob`, who may read and write `b`, and `prom`, who may
 /// look at the whole. Each has its name as its password.
 fn guarded(change: impl FnOnce(&mut Config)) -> Node {
     let node = Node::start_alone(NOWHERE, |config| {

@@ -43,7 +43,7 @@ impl Caller {
         Ok(self.service.node.store.rules_now())
     }
 
-    /// Whether callers are asked who they are, and the revision of the rules; anybody may know.
+    /// Whether authentication is enabled, and the revision of the rules; anybody may know.
     ///
     /// # Errors
     /// For a token that is not valid.
@@ -121,8 +121,8 @@ impl Caller {
         // etcd's tools have no way to be asked first, as `kvorum auth enable` does.
         if is_enabling && !self.service.node.config.security.proves_members() {
             tracing::warn!(
-                "authentication is enabled, but nodes can't tell members from strangers, who could so get \
-                 all data; start all nodes with the same --cluster-secret-file, or with \
+                "authentication is enabled, but nodes can't tell members from strangers, who could get all \
+                 data that way; start all nodes with the same --cluster-secret-file, or with \
                  --peer-trusted-ca-file, and end any change-over to them"
             );
         }

@@ -105,7 +105,7 @@ impl StateMachineStore {
             if !is_damage || !self.tolerates_damage() {
                 return Err(error);
             }
-            tracing::error!(%error, "the state stands still before an entry that needs what can't be read; the log goes on");
+            tracing::error!(%error, "applying has stopped at an entry that needs unreadable data; the log keeps growing");
             self.shared.standstill.stands.store(true, Ordering::Release);
         }
         while let Some(entry) = entries.next().await {

@@ -100,7 +100,10 @@ impl Waiting {
         }
         let (node, obstacle) = (self.data.node_id(), self.obstacle.lock());
         let code = if call.is_some() { Refusal::DAMAGED_LOG } else { "unavailable" };
-        (code, format!("node {node} serves nobody and does not vote, for its log is damaged; {obstacle}"))
+        (
+            code,
+            format!("node {node} serves no clients and does not vote because its log is damaged; {obstacle}"),
+        )
     }
 
     fn is_of_member(&self, call: &Call<'_>) -> bool {
@@ -141,11 +144,11 @@ impl Waiting {
         tokio::time::sleep(pause).await;
         let holdings = holdings(node, roster, &self.ask(roster).await)?;
         if holdings.iter().any(|it| Some(it.applied) < end) {
-            return Err("another voter still lacks some of the log, and it is tried again".to_owned());
+            return Err("another voter still lacks some of the log; retrying".to_owned());
         }
         let leaders: BTreeSet<_> = holdings.iter().map(|it| it.leader).collect();
         if leaders.len() != 1 || leaders.contains(&None) || leaders.contains(&Some(node)) {
-            return Err("the others follow no leader among them yet, and it is tried again".to_owned());
+            return Err("the others follow no leader among them yet; retrying".to_owned());
         }
         Ok(())
     }
@@ -220,24 +223,21 @@ fn holdings(node: NodeId, roster: &Roster, told: &[(NodeId, Standing)]) -> Resul
         Err("the members have changed since it heard of them last; if it stays so, move its data folder away and start it with an empty one".to_owned())
     } else if !has_leader && !is_majority(&roster.voters, &voting) {
         Err(format!(
-            "the voters that have their logs, {:?}, are no majority: {RECOVER}",
+            "the voters that have their logs, {:?}, are not a majority: {RECOVER}",
             Vec::from_iter(voting)
         ))
     } else if !silent.is_empty() {
         // Members change only under a leader.
         let instead = if has_leader { "replace them (`kvorum member replace`)" } else { RECOVER };
         Err(format!(
-            "voters {silent:?} do not answer; start them, and it is sent everything anew by itself. If they are gone for good, {instead}"
+            "voters {silent:?} do not answer; start them, and it gets a full copy automatically. If they are gone for good, {instead}"
         ))
     } else if !unsound.is_empty() || !abstaining.is_empty() && !is_majority(&roster.voters, &voting) {
-        Err(format!(
-            "voters {:?} lack data themselves, and it is tried again",
-            [unsound, abstaining].concat()
-        ))
+        Err(format!("voters {:?} lack data themselves; retrying", [unsound, abstaining].concat()))
     } else if holdings.iter().any(|it| it.members != roster.index) {
-        Err("another voter knows other members, and it is tried again".to_owned())
+        Err("another voter knows other members; retrying".to_owned())
     } else if !is_majority(&roster.voters, &voting) {
-        Err("there is no majority without it yet, and it is tried again".to_owned())
+        Err("there is no majority without it yet; retrying".to_owned())
     } else {
         Ok(holdings)
     }
@@ -279,14 +279,10 @@ mod tests {
     #[test]
     fn the_advice_is_one_that_can_be_followed() {
         for (voters, told, advice) in [
-            (&[1, 2, 3][..], &[sound(None), Abstains][..], "logs, [2], are no majority: stop all nodes"),
-            (&[1, 2, 3], &[Silent, Abstains], "logs, [2], are no majority: stop all nodes"),
-            (
-                &[1, 2, 3],
-                &[sound(Some(2)), Abstains],
-                "voters [3] lack data themselves, and it is tried again",
-            ),
-            (&[1, 2, 3], &[sound(None), Unsound], "voters [3] lack data themselves, and it is tried again"),
+            (&[1, 2, 3][..], &[sound(None), Abstains][..], "logs, [2], are not a majority: stop all nodes"),
+            (&[1, 2, 3], &[Silent, Abstains], "logs, [2], are not a majority: stop all nodes"),
+            (&[1, 2, 3], &[sound(Some(2)), Abstains], "voters [3] lack data themselves; retrying"),
+            (&[1, 2, 3], &[sound(None), Unsound], "voters [3] lack data themselves; retrying"),
             (&[1, 2, 3], &[sound(None), Silent], "gone for good, stop all nodes"),
             (
                 &[1, 2, 3, 4, 5],

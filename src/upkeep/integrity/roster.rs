@@ -22,7 +22,7 @@ pub(super) async fn keep(node: Weak<LocalNode>, mut view: watch::Receiver<View>)
             drop(node);
             match tasks::spawn_blocking(move || roster.store(&data)).await {
                 Ok(Ok(())) => noted = now,
-                Ok(Err(error)) => tracing::warn!(%error, "who the members are can't be noted"),
+                Ok(Err(error)) => tracing::warn!(%error, "the list of members can't be saved"),
                 Err(_) => return,
             }
         }
@@ -39,7 +39,7 @@ pub(super) async fn keep_key(node: Weak<LocalNode>, mut rules: watch::Receiver<u
         drop(node);
         if let Some(key) = key {
             match tasks::spawn_blocking(move || members_key::note(&data, &key)).await {
-                Ok(Err(error)) => tracing::warn!(%error, "the key of the members can't be noted"),
+                Ok(Err(error)) => tracing::warn!(%error, "the members' key can't be saved"),
                 Ok(Ok(())) | Err(_) => return,
             }
         }

@@ -85,7 +85,7 @@ async fn read_all(node: &Weak<LocalNode>, is_urgent: bool) -> Option<()> {
     }
     let seconds = begun.elapsed().as_secs();
     if is_urgent {
-        tracing::warn!(read, seconds, "a read has met damage, and another one of all files has not");
+        tracing::warn!(read, seconds, "a read found damage, but a scan of all files did not");
     } else if !node.upgrade()?.store.is_void() {
         tracing::info!(
             read,

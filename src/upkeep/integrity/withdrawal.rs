@@ -44,9 +44,8 @@ fn refuse_if_in_vain(note: &Rebuilding) -> Result<(), String> {
 pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'static str, String> {
     let is_certain = match Rebuilding::last(data).filter(|last| last.concerns(data)) {
         Some(last) if last.stage == Stage::Due => {
-            return Err(
-                "it could not be mended when it started, as its log says; each start tries again".to_owned()
-            );
+            return Err("it could not be repaired when it started, as its log says; each start tries again"
+                .to_owned());
         }
         Some(last) => {
             let since = unix_ms().abs_diff(last.time_ms);
@@ -78,7 +77,7 @@ impl Integrity {
         let is_last = is_legible && (self.is_alone(&roster) || self.is_needed(&roster).await);
         let was_last = soundness.note_last(is_last);
         if !is_last && (is_news || was_last) {
-            tracing::error!(damage, "this node's data is damaged; it serves nobody from now on");
+            tracing::error!(damage, "this node's data is damaged; it serves no clients from now on");
             // The clients go on elsewhere; one that does not take the message is not waited for.
             let _ = tokio::time::timeout(PATIENCE, self.watch.stop()).await;
         }
@@ -92,8 +91,8 @@ impl Integrity {
         if !may_lead && self.consensus.is_leader() {
             match tokio::time::timeout(PATIENCE, self.members.transfer_here(None)).await {
                 Ok(Ok(leader)) => tracing::info!(leader, "handed leadership over"),
-                Ok(Err(error)) => tracing::warn!(%error, "nobody takes the leadership over yet"),
-                Err(_) => tracing::warn!("nobody has taken the leadership over in time"),
+                Ok(Err(error)) => tracing::warn!(%error, "no other node has taken over as leader yet"),
+                Err(_) => tracing::warn!("no other node took over as leader in time"),
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
@@ -137,7 +136,7 @@ impl Integrity {
     /// Sees to it that the next start can make the state anew, and notes that it is to.
     async fn prepare_to_mend(&self, damage: &str, roster: &Roster) -> Result<(), String> {
         if !roster.addrs.contains_key(&self.node.id()) {
-            return Err("it is no member of the cluster any more, so stop it".to_owned());
+            return Err("it is no longer a member of the cluster, so stop it".to_owned());
         }
         let mut note = Rebuilding::over(&self.node.data, Stage::Due, damage, unix_ms());
         refuse_if_in_vain(&note)?;
@@ -145,7 +144,7 @@ impl Integrity {
         let differs = !self.has_damaged_files();
         if differs || !self.has_ground().await {
             if differs && !self.do_others_agree(roster).await {
-                return Err("the others do not all have the same data yet, and it is tried again".to_owned());
+                return Err("the others do not all have the same data yet; retrying".to_owned());
             }
             note.snapshot = Some(self.fetch_state(roster).await?);
         }

@@ -1,4 +1,4 @@
-//! Strangers at a node that asks who calls: they are told how it does, and nothing of what it holds.
+//! Strangers at a node that requires a login: they are told how it does, and nothing of what it holds.
 
 use futures_util::future::join_all;
 use futures_util::stream;

@@ -1,4 +1,4 @@
-//! Users, roles, alarms and whether clients have to say who they are, out of a snapshot of etcd.
+//! Users, roles, alarms and whether authentication is enabled, out of a snapshot of etcd.
 //!
 //! They come after the keys, in an order in which an import that stops can be begun anew, and in
 //! which each step is still allowed: roles, users, alarms, and last of all authentication. Of a

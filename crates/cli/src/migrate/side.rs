@@ -243,7 +243,7 @@ impl Side {
         };
         match AuthClient::new(channel).authenticate(request).await {
             Ok(answer) => Badge::of(&answer.get_ref().token),
-            // It asks nobody who calls.
+            // It requires no login.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(Badge::default()),
             Err(status) => Err(status),
         }

@@ -22,7 +22,7 @@ const CONNECT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Pool<C = Connector> {
     client: Client<C, Full<Bytes>>,
-    /// The cluster's secret, which lets a caller do everything where nodes ask who calls.
+    /// The cluster's secret, which lets a caller do everything where nodes require a login.
     pub secret: Option<String>,
 }
 

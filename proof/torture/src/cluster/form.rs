@@ -101,7 +101,7 @@ impl Cluster {
         self.demand(first, "/change-membership", json!(self.ids()).to_string()).await
     }
 
-    /// Adds the users of a run, and lets nodes ask who calls.
+    /// Adds the users of a run, and lets nodes require a login.
     async fn introduce_users(&self) -> Result<()> {
         let Some(node) = self.nodes.values().next() else { return Ok(()) };
         let (root, worker) = (User::Root.name(), User::Worker.name());

@@ -40,7 +40,7 @@ pub struct Settings {
     pub lying_disks: bool,
     /// The folder in which the nodes archive everything, if they do; see [`Self::with_archive`].
     pub archive: Option<PathBuf>,
-    /// True if nodes ask who calls; see [`Self::with_users`].
+    /// True if nodes require a login; see [`Self::with_users`].
     pub has_users: bool,
     /// True if all links speak TLS, with certificates that are made for the run.
     pub has_tls: bool,
@@ -109,7 +109,7 @@ impl Settings {
         Self { archive: Some(folder), ..settings }
     }
 
-    /// Nodes that ask who calls. The harness has the cluster's secret then, and clients are users.
+    /// Nodes that require a login. The harness has the cluster's secret then, and clients are users.
     #[must_use]
     pub fn with_users(mut self) -> Self {
         self.has_users = true;

@@ -2,7 +2,7 @@
 //!
 //! A small cluster on loopback gets some data, and clients that read and write. Then bits flip, in any file,
 //! while the node runs or is down, and what happens to clusters anyway happens next: restarts, power cuts,
-//! machines that are replaced, nodes that come back, snapshots, backups. Nobody mends anything. In the end
+//! machines that are replaced, nodes that come back, snapshots, backups. Nobody repairs anything. In the end
 //! each node was started anew and read in full, and the checkers that judge every run hold that to what
 //! clients were told: nothing acknowledged may be gone or changed, on any node or in any backup.
 

@@ -85,7 +85,7 @@ pub struct Options {
     pub limit: Duration,
     /// How long watchers of everything may take to see the last revision.
     pub patience: Duration,
-    /// True if nodes ask who calls.
+    /// True if nodes require a login.
     pub has_users: bool,
     /// The way to the nodes.
     pub dialer: Dialer,

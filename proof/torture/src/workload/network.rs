@@ -59,7 +59,7 @@ impl Network {
         Session::new(Arc::clone(shared), dice, Self::new(Arc::clone(shared)))
     }
 
-    /// The way of another user, if nodes ask who calls.
+    /// The way of another user, if nodes require a login.
     pub(super) fn of(shared: Arc<Shared>, user: User) -> Self {
         let user = shared.user(user);
         let (links, channels) = (BTreeMap::new(), BTreeMap::new());

@@ -1,4 +1,4 @@
-//! The users of a run whose nodes ask who calls.
+//! The users of a run whose nodes require a login.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

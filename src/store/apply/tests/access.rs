@@ -27,7 +27,7 @@ fn by(name: &str) -> Author {
 
 const GUARDED: u64 = 8;
 
-/// A machine that asks who calls: `bob` may write keys that begin with `b`.
+/// A machine that requires a login: `bob` may write keys that begin with `b`.
 fn guarded() -> Machine {
     let machine = Machine::new();
     let grant = Grant { keys: KeyRange::prefix("b"), right: Right::Write };
