@@ -22,8 +22,7 @@ fn start(operator: &Operator, line: &str, name: &str) -> Child {
 async fn the_folders_start_a_cluster_that_is_closed_from_its_first_moment_and_take_one_more_node() {
     // It has no nodes, and keeps the other tests from running too many at once.
     let turn = Builder::new().start(0).await;
-    let mut operator = Operator::new();
-    operator.set("XDG_CONFIG_HOME", &operator.path("config"));
+    let operator = Operator::new();
     let run = async |command: &str| operator.run(&format!("unset KVORUM_ENDPOINTS; {command}"), &turn).await;
     let [http, peer, grpc] = [(); 3].map(|()| free_addr().rsplit_once(':').unwrap().1.to_owned());
     let nodes = "kv1=127.0.0.1,kv2=127.0.0.2,kv3=127.0.0.3";
@@ -50,12 +49,13 @@ async fn the_folders_start_a_cluster_that_is_closed_from_its_first_moment_and_ta
     running.extend(["kv2", "kv3"].map(|name| start(&operator, line("kvorum serve "), name)));
     refused_with(["--user"; 3]).await;
 
-    let root = format!("{stranger} --user root:{password}");
-    assert_eq!(run(&format!("kvorum put k v {root}")).await, (true, "revision 2 (created)\n".to_owned()));
+    let (is_in, told) = run(&format!("KVORUM_PASSWORD={password} {}", line("kvorum login "))).await;
+    assert!(is_in, "{told}");
+    assert_eq!(run("kvorum put k v").await, (true, "revision 2 (created)\n".to_owned()));
     operator.ok("kvorum setup --nodes kv4=127.0.0.4", &turn).await;
     running.push(start(&operator, line("kvorum serve "), "kv4"));
     eventually("all four vote", async || {
-        let (_, members) = run(&format!("kvorum member list {root}")).await;
+        let (_, members) = run("kvorum member list").await;
         if members.matches("voter").count() == 4 { Ok(()) } else { Err(members) }
     })
     .await;

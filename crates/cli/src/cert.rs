@@ -263,7 +263,7 @@ fn next_steps(store: &Store, signed: &[Signed], io: &mut Io<'_>) -> Result<(), F
 }
 
 /// The lines by which a shell's commands show a certificate.
-pub(crate) fn exports(authority: &Path, client: &Signed) -> String {
+fn exports(authority: &Path, client: &Signed) -> String {
     let lines = [
         ("KVORUM_CACERT", authority),
         ("KVORUM_CERT", client.certificate.as_path()),

@@ -101,7 +101,7 @@ fn running_cluster(args: &ClientArgs) -> Result<Option<String>, u8> {
 }
 
 async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>, Failure> {
-    args.connection.login.ask(io)?;
+    args.connection.prepare(io).await?;
     Ok(args.client()?.status().await?.cluster_id)
 }
 

@@ -168,12 +168,12 @@ async fn nodes_without_a_cluster_are_waited_for_only_while_another_one_may_serve
     let body = r#"{"error":{"code":"unavailable","message":"no cluster","details":{"no_cluster":true}}}"#;
     let outside = || Step::reply(503, body).with("retry-after", "1");
     let lone = Scripted::steps([outside(), value()]).await;
-    let outcome = client(&[lone.addr()], LONG).get("k", GetOptions::default()).await;
+    let outcome = client(&[lone.addr()], LONG).get("k").await;
     assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
 
     let empty = Scripted::steps([outside(), outside()]).await;
     let member = Scripted::steps([Step::error(503, "unavailable"), value()]).await;
-    client(&[empty.addr(), member.addr()], LONG).get("k", GetOptions::default()).await.unwrap();
+    client(&[empty.addr(), member.addr()], LONG).get("k").await.unwrap();
 }
 
 #[tokio::test]
