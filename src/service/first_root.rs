@@ -11,7 +11,6 @@ use super::Service;
 use crate::access::{AccessChange, ROOT, Rules};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
-use crate::deadline::Deadline;
 use crate::error::Error;
 
 /// Pause after an attempt that has failed.
@@ -46,30 +45,6 @@ impl Service {
             tracing::info!(
                 "authentication is enabled, and root has the password of initial_root_password_hash"
             );
-        }
-        Ok(())
-    }
-
-    /// Waits until this node knows its users, if it is to begin with some.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] when no cluster is in sight, or time is up. It names no other node, for nobody
-    /// knows yet who is asking.
-    pub(super) async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
-        let mut rules = self.node.store.watch_rules();
-        while self.node.awaits_root() {
-            let has_no_cluster = self.consensus.why_no_cluster().is_some();
-            if has_no_cluster || deadline.has_passed() {
-                let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
-                let reason = format!(
-                    "node {} {state} yet, so it can't check a login; its log says what it is waiting for, and so does `kvorum status --cluster-secret-file FILE`",
-                    self.node.id()
-                );
-                return Err(Error::unavailable(reason).without_cluster(has_no_cluster));
-            }
-            if let Ok(Err(_)) = tokio::time::timeout(PAUSE, rules.changed()).await {
-                return Err(self.node.state_machine_stopped());
-            }
         }
         Ok(())
     }

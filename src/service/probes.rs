@@ -13,6 +13,9 @@ use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::metrics::Figures;
 
+/// Pause between two looks at whether a cluster is still in sight.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
 /// All that strangers are told of why a node does not serve. The reasons name members and their addresses.
 pub fn no_leader() -> Error {
     Error::unavailable("no leader; `kvorum status` tells a user why")
@@ -126,6 +129,30 @@ impl Service {
     /// Whether authentication is enabled, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
         self.node.awaits_root() || self.node.store.rules().is_enabled()
+    }
+
+    /// Waits until this node knows its users, if it is to begin with some.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] when no cluster is in sight, or time is up. It names no other node, for nobody
+    /// knows yet who is asking.
+    pub(super) async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
+        let mut rules = self.node.store.watch_rules();
+        while self.node.awaits_root() {
+            let has_no_cluster = self.consensus.why_no_cluster().is_some();
+            if has_no_cluster || deadline.has_passed() {
+                let state = if has_no_cluster { "has no cluster" } else { "has not heard from a leader" };
+                let reason = format!(
+                    "node {} {state} yet, so it can't check a login; its log says what it is waiting for, and so does `kvorum status --cluster-secret-file FILE`",
+                    self.node.id()
+                );
+                return Err(Error::unavailable(reason).without_cluster(has_no_cluster));
+            }
+            if let Ok(Err(_)) = tokio::time::timeout(LOOK_AGAIN, rules.changed()).await {
+                return Err(self.node.state_machine_stopped());
+            }
+        }
+        Ok(())
     }
 
     /// Waits until this node knows whether authentication is enabled.
