@@ -3,8 +3,9 @@
 //! An attempt ends in one of four ways (see [`Attempt`]). Only the two that
 //! cannot apply a write twice lead to another attempt. Invariant: once an attempt
 //! of a write is lost, the call ends with the cluster's definite answer or as
-//! `OutcomeUnknown`, never as an error that claims that nothing happened.
+//! `OutcomeUnknown`, never as an error that claims that nothing happened, and it stays with its cluster.
 
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -206,6 +207,8 @@ struct Trail {
     foreign: usize,
     /// How many nodes of this round have no cluster and are not about to get one.
     outside: usize,
+    /// How many nodes of this round don't know the token.
+    forgetful: usize,
     /// An earlier attempt of a write was lost.
     doubt: Option<String>,
 }
@@ -215,6 +218,7 @@ impl Trail {
         self.outside += usize::from(retry_after == Some(NEVER));
         let retry_after = retry_after.filter(|wait| *wait != NEVER);
         self.damaged += usize::from(error.code() == DAMAGED);
+        self.forgetful += usize::from(is_forgotten(&error));
         self.foreign += usize::from(error.code() == WRONG_CLUSTER);
         if let Error::Transport { message, tls } = error {
             self.unreachable.push(message);
@@ -227,6 +231,21 @@ impl Trail {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
+    }
+
+    /// The error of a call that has ended with `error`. A node that turns a repetition away before it looks
+    /// at the write says nothing about the attempt that was lost.
+    fn verdict(mut self, call: &Call, error: Error) -> Error {
+        let is_turned_away = matches!(
+            error,
+            Error::Unauthenticated { .. }
+                | Error::PermissionDenied { .. }
+                | Error::Protocol { .. }
+                | Error::Api { status: 401 | 403 | 408 | 413 | 500.., .. }
+        ) || error.code() == "too_many_operations";
+        let Some(doubt) = self.doubt.as_mut().filter(|_| is_turned_away) else { return error };
+        *doubt = format!("{doubt} (its repetition was refused: {error})");
+        self.error(call)
     }
 
     fn error(&mut self, call: &Call) -> Error {
@@ -242,6 +261,11 @@ impl Trail {
             tls: self.faults.pop(),
         })
     }
+}
+
+/// Whether a node does not know the token. Each one forgets tokens by itself, so others may.
+fn is_forgotten(error: &Error) -> bool {
+    matches!(error, Error::Unauthenticated { code, .. } if code == "invalid_token")
 }
 
 /// The end of a call that makes something so, when that may have been so before.
@@ -263,7 +287,8 @@ impl Client {
 
     /// The same, for a 2xx response that is received in some way.
     pub(crate) async fn execute_as<T: Reception>(&self, call: &Call) -> Result<T, Error> {
-        self.try_in_turn(call, &mut Trail::default()).await
+        let mut trail = Trail::default();
+        self.try_in_turn(call, &mut trail).await.map_err(|error| trail.verdict(call, error))
     }
 
     /// The same, for a call that the cluster refuses with `already` when it finds
@@ -275,7 +300,7 @@ impl Client {
             Err(refusal) if trail.doubt.is_some() && refusal.code() == already => {
                 Ok(Settled::Already { refusal })
             }
-            Err(error) => Err(error),
+            Err(error) => Err(trail.verdict(call, error)),
         }
     }
 
@@ -287,10 +312,11 @@ impl Client {
         if call.effect.changes_something() {
             self.choose_cluster().await?;
         }
+        let mut call = Cow::Borrowed(call);
         loop {
             trail.unreachable.clear();
             trail.faults.clear();
-            (trail.damaged, trail.foreign, trail.outside) = (0, 0, 0);
+            (trail.damaged, trail.foreign, trail.outside, trail.forgetful) = (0, 0, 0, 0);
             trail.wait = None;
             let first = self.preferred.load(Ordering::Relaxed);
             for turn in 0..count {
@@ -301,10 +327,14 @@ impl Client {
                 let index = (first + turn) % count;
                 let Some(endpoint) = self.endpoints.get(index) else { break };
                 let limit = attempt_limit(call.effect, remaining, count - turn);
-                match self.attempt(call, endpoint, limit).await {
+                let cluster = self.allegiance.cluster();
+                match self.attempt(&call, endpoint, limit).await {
                     Attempt::Done(answer) => {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
+                    }
+                    Attempt::Final(error) if is_forgotten(&error) && call.effect != Effect::Probe => {
+                        trail.note(error, None);
                     }
                     Attempt::Final(error) => {
                         self.preferred.store(index, Ordering::Relaxed);
@@ -319,9 +349,13 @@ impl Client {
                     Attempt::Lost { error, retry_after } => {
                         if call.effect.changes_something() {
                             trail.doubt = Some(error.to_string());
+                            // Only this cluster knows its fate, even if the client moves on.
+                            if let Some(cluster) = cluster {
+                                call.to_mut().headers.entry(CLUSTER).or_insert(cluster);
+                            }
                         }
                         if !call.effect.may_repeat_when_lost() {
-                            return Err(trail.error(call));
+                            return Err(trail.error(&call));
                         }
                         trail.note(error, retry_after);
                     }
@@ -332,11 +366,17 @@ impl Client {
             let too_late = wait + call.effect.worth_trying() >= remaining;
             // No other moment brings back what is damaged, but other nodes may have it.
             if trail.damaged == count || trail.outside == count {
-                return Err(trail.error(call));
+                return Err(trail.error(&call));
+            }
+            if trail.forgetful > 0 && trail.forgetful + trail.unreachable.len() + trail.outside == count {
+                return Err(trail.error(&call));
             }
             if trail.foreign == count {
                 // It has taken the place of the one that was known.
                 self.allegiance.forget();
+                if trail.doubt.is_some() || call.headers.contains_key(CLUSTER) {
+                    return Err(trail.error(&call));
+                }
                 self.choose_cluster().await?;
             }
             let nobody_there =
@@ -349,7 +389,7 @@ impl Client {
                     // The caller is told that there is another cluster, and goes over to it by the next call.
                     self.allegiance.forget();
                 }
-                return Err(trail.error(call));
+                return Err(trail.error(&call));
             }
             tokio::time::sleep(wait).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -389,7 +429,8 @@ impl Client {
         if let Some(credentials) = credentials {
             request = request.header(AUTHORIZATION, credentials.clone());
         }
-        if let Some(cluster) = self.allegiance.cluster().filter(|_| call.effect != Effect::Probe) {
+        let follows_client = call.effect != Effect::Probe && !call.headers.contains_key(CLUSTER);
+        if let Some(cluster) = self.allegiance.cluster().filter(|_| follows_client) {
             request = request.header(CLUSTER, cluster);
         }
         let sent = if T::WITHIN_LIMIT {

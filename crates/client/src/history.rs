@@ -3,12 +3,14 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use reqwest::header::HeaderValue;
 use serde::Deserialize;
 
 use crate::call::Call;
 use crate::credentials::Field;
 use crate::item::{Base64, either};
 use crate::kv::path_of_key;
+use crate::same_cluster::CLUSTER;
 use crate::{Client, Consistency, Error, Item, NodeStatus};
 
 /// How long a single member may take to tell what it has noted.
@@ -89,24 +91,29 @@ impl Client {
     /// The last revision that the cluster had by `time_ms`, in milliseconds of Unix time.
     ///
     /// Each member has noted what it had itself, by its own clock, and may have been down at that time. So
-    /// all are asked that can be reached, and most of those that know have to agree.
+    /// all are asked that can be reached, and most of those that know have to agree. They are asked at
+    /// the addresses that they advertise, with this client's credentials; a node of another cluster that
+    /// answers there does not count.
     pub async fn revision_at(&self, time_ms: u64) -> Result<Agreement, Error> {
         let (mut told, mut beginnings) = (Vec::new(), Vec::new());
-        for member in self.members().await?.members {
+        let members = self.members().await?;
+        let cluster = members.cluster_id.and_then(|id| HeaderValue::try_from(id).ok());
+        let cluster = cluster.as_ref();
+        for member in members.members {
             let addr = member.status.as_ref().and_then(addr_for_clients);
             let Some(Ok(node)) = addr.map(|addr| self.only(&addr)) else { continue };
             let node = node.with_timeout(self.timeout.min(ONE_MEMBER));
-            let Ok(noted) = node.moment("at", time_ms).await else { continue };
+            let Ok(noted) = node.moment("at", time_ms, cluster).await else { continue };
             beginnings.extend(noted.oldest);
             if let Some(first) = noted.revision
-                && let Ok(last) = node.last_around(time_ms, first).await
+                && let Ok(last) = node.last_around(time_ms, first, cluster).await
             {
                 told.push((member.id, (first, last)));
             }
         }
         if told.is_empty() {
             // Members may be known by addresses that lead nowhere from here.
-            let noted = self.moment("at", time_ms).await?;
+            let noted = self.moment("at", time_ms, cluster).await?;
             beginnings.extend(noted.oldest);
             return Ok(noted.revision.map_or_else(|| unknown(&beginnings), Agreement::Revision));
         }
@@ -114,7 +121,12 @@ impl Client {
     }
 
     /// The last revision that may have been there at a time for which a node has noted `first`.
-    async fn last_around(&self, time_ms: u64, first: i64) -> Result<i64, Error> {
+    async fn last_around(
+        &self,
+        time_ms: u64,
+        first: i64,
+        cluster: Option<&HeaderValue>,
+    ) -> Result<i64, Error> {
         let now_ms = now_ms();
         let age_ms = now_ms.saturating_sub(time_ms);
         let later_ms = time_ms.saturating_add(BETWEEN_NOTES_MS + age_ms / FINENESS);
@@ -122,17 +134,25 @@ impl Client {
             // The last revisions may not be noted yet.
             return Ok(i64::MAX);
         }
-        let last = self.moment("at", later_ms).await?.revision;
+        let last = self.moment("at", later_ms, cluster).await?.revision;
         Ok(last.unwrap_or(first).max(first))
     }
 
     /// When `revision` was made, in milliseconds of Unix time, if the node that answers has noted it.
     pub async fn time_of(&self, revision: i64) -> Result<Option<u64>, Error> {
-        Ok(self.moment("revision", revision).await?.time_ms)
+        Ok(self.moment("revision", revision, None).await?.time_ms)
     }
 
-    async fn moment(&self, name: &str, value: impl ToString) -> Result<MomentBody, Error> {
-        let call = Call::read("/v1/moments").parameter(name, Some(value));
+    async fn moment(
+        &self,
+        name: &str,
+        value: impl ToString,
+        cluster: Option<&HeaderValue>,
+    ) -> Result<MomentBody, Error> {
+        let mut call = Call::read("/v1/moments").parameter(name, Some(value));
+        if let Some(cluster) = cluster {
+            call = call.header(CLUSTER, cluster.clone());
+        }
         self.execute(&call.of_field(Field::Oversight)).await?.json()
     }
 }
@@ -279,7 +299,7 @@ mod tests {
     /// A node that had this revision at every time, and knows these members.
     async fn noted(revision: Option<i64>, members: Vec<serde_json::Value>) -> Scripted {
         let moment = json!({ "revision": revision, "time_ms": null }).to_string();
-        let members = json!({ "members": members }).to_string();
+        let members = json!({ "cluster_id": "aa", "members": members }).to_string();
         Scripted::start(move |request| {
             let is_moment = request.target.starts_with("/v1/moments");
             Step::reply(200, if is_moment { moment.as_str() } else { members.as_str() })
@@ -304,7 +324,13 @@ mod tests {
         assert_eq!(client(&node).revision_at(5_000).await.unwrap(), Agreement::Revision(9));
         let targets: Vec<_> = one.requests().into_iter().map(|request| request.target).collect();
         assert!(targets[0] == "/v1/moments?at=5000" && targets.len() == 2, "{targets:?}");
-        let node = noted(Some(20), members).await;
+        // A node of another cluster has taken over the address of a member.
+        let stranger = Scripted::start(|request| match request.header("x-kvorum-cluster") {
+            Some("aa") => Step::error(409, "wrong_cluster"),
+            _ => Step::reply(200, r#"{"revision":20}"#),
+        });
+        let stranger = stranger.await;
+        let node = noted(Some(20), [members, vec![member(6, &stranger)]].concat()).await;
         let disputed = Agreement::Disputed(vec![(1, 9), (3, 20)]);
         assert_eq!(client(&node).revision_at(5_000).await.unwrap(), disputed);
         let node = noted(None, Vec::new()).await;

@@ -152,6 +152,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_write_that_may_have_happened_is_not_repeated_in_another_cluster() {
+        let replaced = Scripted::steps([Step::Close, Step::error(409, WRONG_CLUSTER)]).await;
+        let other = node_of("bb").await;
+        let client = client(&[&replaced, &other]);
+        *client.allegiance.known() = Known::Cluster(HeaderValue::from_static("aa"));
+        assert_eq!(client.put("k", "v").await.unwrap_err().code(), "outcome_unknown");
+        assert!(other.requests().iter().all(|request| request.header("x-kvorum-cluster") == Some("aa")));
+    }
+
+    #[tokio::test]
     async fn a_client_goes_on_with_the_only_cluster_that_is_left() {
         let (one, two) = (node_of("bb").await, node_of("bb").await);
         let client = client(&[&one, &two]);

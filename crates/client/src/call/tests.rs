@@ -314,3 +314,30 @@ async fn an_answer_of_another_service_is_told_apart() {
     assert!(matches!(client.get("k").await, Err(Error::Protocol { .. })));
     assert!(matches!(client.members().await, Err(Error::Protocol { .. })));
 }
+
+#[tokio::test]
+async fn a_repetition_that_is_turned_away_says_nothing_about_the_lost_attempt() {
+    for (status, code, expected) in [
+        (401, "invalid_token", "outcome_unknown"),
+        (401, "wrong_password", "outcome_unknown"),
+        (403, "permission_denied", "outcome_unknown"),
+        (413, "too_large", "outcome_unknown"),
+        (500, "corrupt", "outcome_unknown"),
+        (507, "no_space", "outcome_unknown"),
+        (404, "lease_not_found", "lease_not_found"),
+        (412, "condition_failed", "condition_failed"),
+    ] {
+        let node = Scripted::steps([Step::Close, Step::error(status, code)]).await;
+        let error = client(&[node.addr()], LONG).put("k", "v").await.unwrap_err();
+        assert_eq!(error.code(), expected, "{code}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_that_one_node_has_forgotten_is_shown_to_the_others() {
+    let forgetful = Scripted::steps([Step::error(401, "invalid_token")]).await;
+    let other = Scripted::steps([written()]).await;
+    client(&[forgetful.addr(), other.addr()], LONG).put("k", "v").await.unwrap();
+    let error = client(&[forgetful.addr(), &nobody()], LONG).put("k", "v").await.unwrap_err();
+    assert_eq!((error.code(), forgetful.requests().len()), ("invalid_token", 2));
+}
