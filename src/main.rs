@@ -66,8 +66,8 @@ enum Command {
     Bench {
         #[command(flatten)]
         args: Box<kvorum_bench::Args>,
-        /// A cluster that `kvorum login` has saved [default: that of the last login]
-        #[arg(long, value_name = "NAME", env = "KVORUM_CONTEXT")]
+        /// A cluster that `kvorum login` has saved; the last login is not used unless you name it
+        #[arg(long, value_name = "NAME")]
         context: Option<String>,
     },
     #[command(flatten)]

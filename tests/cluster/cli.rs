@@ -411,8 +411,8 @@ async fn users_are_made_and_judged_and_who_has_forgotten_the_password_of_root_ge
 
     let home = tempfile::tempdir().unwrap();
     let login = ["login", "test", "--user", "root:forgotten", "--endpoints", &cli.endpoints];
-    for words in [&login[..], &["get", "invoices/7"], &["status"], &["bench", "--ops", "5", "--clients", "1"]]
-    {
+    let bench = ["bench", "--context", "test", "--ops", "5", "--clients", "1"];
+    for words in [&login[..], &["get", "invoices/7"], &["status"], &bench] {
         let mut command = cli.command(words);
         let done = command.env_remove("KVORUM_ENDPOINTS").env("XDG_CONFIG_HOME", home.path()).output().await;
         assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{words:?}: {done:?}");

@@ -13,6 +13,7 @@ use kvorum_client::{Client, Consistency};
 
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
+pub(crate) use connection::with_port;
 pub use connection::{ConnectionArgs, Way};
 
 /// How long a command that goes on for long tries to be served, again and again.
@@ -278,7 +279,7 @@ mod tests {
             ("a:7", "a:7"),
             ("", ""),
         ] {
-            assert_eq!(connection::with_port(text), whole);
+            assert_eq!(with_port(text), whole);
         }
     }
 

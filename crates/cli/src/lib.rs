@@ -260,7 +260,7 @@ pub fn run(command: Command, root: fn() -> clap::Command) -> u8 {
     runtime.block_on(run_with(command, root, &mut io)).code()
 }
 
-/// Completes the options of a command with a client of its own, `given`, by the saved cluster that they mean.
+/// Completes the options of a command with a client of its own, `given`, by the saved cluster that they name.
 /// `context` is its name, if one is given; the saved login is left out if the command `has_user`. Blocks like
 /// [`run`], and may ask for a password.
 ///
@@ -284,6 +284,7 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
         None => dispatch(command, root, io).await,
         Some(connection) => match connection.prepare(io).await.map(|()| connection.clone()) {
             Ok(connection) => {
+                let _reminders = connection.keep_login_alive();
                 dispatch(command, root, io).await.map_err(|failure| connection.explain(failure))
             }
             Err(failure) => Err(failure),

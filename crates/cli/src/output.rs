@@ -40,6 +40,10 @@ pub(crate) struct Environment {
     pub(crate) has_colours: bool,
     /// The folder of the user's settings, if there is one.
     pub(crate) config_home: Option<PathBuf>,
+    /// `KVORUM_CONTEXT`, even where an option overrides it.
+    pub(crate) context: Option<String>,
+    /// The same of `KVORUM_ENDPOINTS`.
+    pub(crate) endpoints: Option<String>,
 }
 
 impl Environment {
@@ -53,6 +57,8 @@ impl Environment {
         Self {
             has_colours: set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb"),
             config_home: folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config"))),
+            context: set("KVORUM_CONTEXT").and_then(|name| name.into_string().ok()),
+            endpoints: set("KVORUM_ENDPOINTS").and_then(|list| list.into_string().ok()),
         }
     }
 }

@@ -6,11 +6,11 @@ use clap::Args;
 use kvorum_client::{Builder, DEFAULT_TIMEOUT, Error};
 use serde_json::json;
 
-use crate::args::{ClientArgs, ConnectionArgs, OutputArgs, help};
+use crate::args::{ClientArgs, ConnectionArgs, OutputArgs, help, with_port};
 use crate::contexts::{Context, Contexts, Reception};
 use crate::failure::Failure;
 use crate::login::{Credentials, no_password};
-use crate::output::{Io, or_dash};
+use crate::output::{Environment, Io, or_dash};
 
 pub(crate) const LOGIN_HELP: &str = help!(
     "  kvorum login prod --endpoints kv1,kv2,kv3 --cacert ca.crt --user root
@@ -19,7 +19,7 @@ pub(crate) const LOGIN_HELP: &str = help!(
   kvorum login --list
 
 Later commands use the cluster of the last login. Options and variables still win, and
-nothing that was saved is sent to other endpoints than the saved ones.
+a saved login is not used for other endpoints than the saved ones.
 
 Endpoints, the paths of certificates and of --cluster-secret-file, and a token are saved
 in ~/.config/kvorum/clusters.json, which only you can read. The password is not. A node
@@ -97,15 +97,31 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
         || format!("saved {name}, which needs no login"),
         |user| format!("logged in to {name} as {user}"),
     );
-    let text = format!("{done}; commands use it from now on\nconsole: {}", console(&context));
+    let rival = rival(&io.environment, &name, &context);
+    let outlook = if rival.is_some() { "" } else { "; commands use it from now on" };
+    let text = format!("{done}{outlook}\nconsole: {}", console(&context));
     Contexts::change(&io.environment, |all| {
         all.clusters.insert(name.clone(), context);
         all.current = Some(name);
     })?;
+    if let Some(variable) = rival {
+        io.note(&format!(
+            "warning: {variable} points elsewhere and wins over this login; unset it to use this cluster"
+        ));
+    }
     if connection.login.is_user_exported() {
         io.note("warning: KVORUM_USER wins over this login; unset it to be spared the password");
     }
     io.done(&text, &json)
+}
+
+/// The variable that leads later commands away from the cluster that is saved as `name`, if one does.
+fn rival(environment: &Environment, name: &str, context: &Context) -> Option<&'static str> {
+    let endpoints = environment.endpoints.iter().flat_map(|list| list.split(',')).map(with_port);
+    if !context.has(&endpoints.filter(|endpoint| !endpoint.is_empty()).collect::<Vec<_>>()) {
+        return Some("KVORUM_ENDPOINTS");
+    }
+    environment.context.as_ref().filter(|exported| *exported != name).map(|_| "KVORUM_CONTEXT")
 }
 
 /// Commands are run in other folders too.

@@ -11,6 +11,7 @@ use clap::Args;
 use clap::builder::{StringValueParser, TypedValueParser as _};
 use kvorum_client::{Client, Error};
 use kvorum_client_tls::Options as TlsOptions;
+use tokio::task::JoinSet;
 
 use super::{SecretArgs, parse_duration};
 use crate::contexts::{Context, Contexts, Reception};
@@ -25,6 +26,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// How long a command tries to renew a login before it does without.
 const RENEWAL: Duration = Duration::from_secs(3);
+
+/// The pause between two reminders of a saved token. Nodes don't tell how soon they forget one.
+const REMINDER: Duration = Duration::from_secs(2);
 
 /// The port of a node's HTTP API unless another one is named.
 const DEFAULT_PORT: u16 = 21001;
@@ -100,12 +104,15 @@ impl ConnectionArgs {
         let (endpoints, pair) =
             (self.given_endpoints(), (given(&self.tls.certificate), given(&self.tls.key)));
         let (cert, key) = if pair == (None, None) { (saved.cert, saved.key) } else { pair };
+        let authority = given(&self.tls.ca);
+        // An authority is named in order to be checked.
+        let still_trusts_anybody = saved.insecure_skip_tls_verify && authority.is_none();
         Context {
             endpoints: if endpoints.is_empty() { saved.endpoints } else { endpoints },
-            cacert: given(&self.tls.ca).or(saved.cacert),
+            cacert: authority.or(saved.cacert),
             cert,
             key,
-            insecure_skip_tls_verify: self.tls.trusts_anybody || saved.insecure_skip_tls_verify,
+            insecure_skip_tls_verify: self.tls.trusts_anybody || still_trusts_anybody,
             cluster_secret_file: self.secret.cluster_secret_file.clone().or(saved.cluster_secret_file),
             ..saved
         }
@@ -188,7 +195,28 @@ impl ConnectionArgs {
         Ok(Credentials::Token(token))
     }
 
+    /// Keeps showing the saved token to all nodes until the result is dropped, so that the others still know
+    /// it when the node that serves a long command fails.
+    pub(crate) fn keep_login_alive(&self) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        if let (context, Credentials::Token(token)) = self.settled()
+            && let Ok(stranger) = self.stranger(&context, REMINDER)
+            && let Ok(client) = stranger.token(token).build()
+        {
+            for node in client.endpoints().filter_map(|endpoint| client.only(endpoint).ok()) {
+                tasks.spawn(async move {
+                    loop {
+                        tokio::time::sleep(REMINDER).await;
+                        let _ = node.status().await;
+                    }
+                });
+            }
+        }
+        tasks
+    }
+
     /// The way to the cluster for a command that has `context`, `endpoints` and `tls` as options of its own.
+    /// It puts load on the cluster, so it never follows the last login unasked.
     pub(crate) async fn way(
         context: Option<String>,
         given: Way,
@@ -197,7 +225,9 @@ impl ConnectionArgs {
     ) -> Result<Way, Failure> {
         let endpoints = given.endpoints.iter().map(|endpoint| with_port(endpoint)).collect();
         let args = Self { endpoints, context, tls: given.tls, ..Self::default() };
-        args.take_up(has_user, true, io).await?;
+        if args.given_context().is_some() || !args.given_endpoints().is_empty() {
+            args.take_up(has_user, true, io).await?;
+        }
         let (context, credentials) = args.settled();
         let token = if let Credentials::Token(token) = credentials { Some(token) } else { None };
         Ok(Way { tls: tls_of(&context), endpoints: context.endpoints, token })
@@ -256,7 +286,7 @@ fn tls_of(context: &Context) -> TlsOptions {
 }
 
 /// The endpoint with the usual port if it names none.
-pub(super) fn with_port(endpoint: &str) -> String {
+pub(crate) fn with_port(endpoint: &str) -> String {
     let endpoint = endpoint.trim().trim_end_matches('/');
     let host = endpoint.split_once("://").map_or(endpoint, |(_, host)| host);
     let lacks_port = host.ends_with(']') || !(host.is_empty() || host.contains(':'));

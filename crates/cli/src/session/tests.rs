@@ -7,6 +7,8 @@ use kvorum_scripted::{Request, Scripted, Step};
 use serde_json::json;
 use tempfile::TempDir;
 
+use crate::args::{ConnectionArgs, Way};
+use crate::contexts::Context;
 use crate::failure::Exit;
 use crate::testing::{Captured, parse};
 
@@ -82,9 +84,14 @@ impl Home {
         self.0.path().join("kvorum/clusters.json")
     }
 
-    async fn run(&self, line: &str, typed: &[&'static str]) -> (Exit, String) {
+    fn terminal(&self, typed: &[&'static str]) -> Captured {
         let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
         captured.environment.config_home = Some(self.0.path().to_owned());
+        captured
+    }
+
+    async fn run(&self, line: &str, typed: &[&'static str]) -> (Exit, String) {
+        let mut captured = self.terminal(typed);
         let command = parse(&line.split(' ').collect::<Vec<_>>()).unwrap();
         let exit = crate::run_with(command, clap::Command::default, &mut captured.io()).await;
         (exit, format!("{}{}", captured.out(), captured.err()))
@@ -204,5 +211,68 @@ async fn a_secret_that_is_wrong_or_unreadable_is_called_so() {
             captured.run(&node, &["get", "k", "--cluster-secret-file", "/nowhere"]).await,
             Exit::Usage
         );
+    }
+}
+
+#[tokio::test]
+async fn a_long_command_keeps_its_token_alive_at_the_nodes_that_it_does_not_use() {
+    let [spare] = cluster().await;
+    let busy = Scripted::steps([Step::Hang]).await;
+    let home = Home::logged_in(spare.addr()).await;
+    let text = std::fs::read_to_string(home.file()).unwrap();
+    let both = format!("{}\",\"{}", spare.addr(), busy.addr());
+    std::fs::write(home.file(), text.replace(spare.addr(), &both)).unwrap();
+    let (mut connection, mut terminal) = (ConnectionArgs::default(), home.terminal(&[]));
+    connection.context = Some("prod".to_owned());
+    connection.prepare(&mut terminal.io()).await.unwrap();
+    let before = spare.server.requests().len();
+    let reminders = connection.keep_login_alive();
+    assert_eq!(reminders.len(), 2);
+    while spare.server.requests().len() == before {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    assert_eq!(spare.server.requests()[before].header("authorization"), Some("Bearer t.1"));
+}
+
+#[test]
+fn an_authority_that_is_named_is_checked_although_the_saved_cluster_trusted_anybody() {
+    let saved = Context { insecure_skip_tls_verify: true, ..Context::default() };
+    let mut connection = ConnectionArgs::default();
+    assert!(connection.over(saved.clone()).insecure_skip_tls_verify);
+    connection.tls.ca = Some("ca.crt".into());
+    assert!(!connection.over(saved).insecure_skip_tls_verify);
+}
+
+#[tokio::test]
+async fn a_login_warns_of_a_variable_that_points_elsewhere() {
+    let [node] = cluster().await;
+    let home = Home::logged_in(node.addr()).await;
+    for (context, endpoints, warning) in [
+        (Some("test"), None, "warning: KVORUM_CONTEXT"),
+        (None, Some("other"), "warning: KVORUM_ENDPOINTS"),
+        (Some("prod"), Some(node.addr()), ""),
+    ] {
+        let mut captured = home.terminal(&[]);
+        captured.environment.context = context.map(str::to_owned);
+        captured.environment.endpoints = endpoints.map(str::to_owned);
+        assert_eq!(captured.run(&node.server, &["login", "prod"]).await, Exit::Done);
+        assert_eq!(captured.err().split(" points").next(), Some(warning));
+        assert_eq!(captured.out().contains("from now on"), warning.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn load_goes_to_a_saved_cluster_only_if_that_is_named() {
+    let [node] = cluster().await;
+    let home = Home::logged_in(node.addr()).await;
+    let own = || vec![node.addr().to_owned()];
+    for (name, endpoints, is_used) in
+        [(None, vec![], false), (Some("prod"), vec![], true), (None, own(), true)]
+    {
+        let given = Way { endpoints, tls: kvorum_client_tls::Options::default(), token: None };
+        let mut terminal = home.terminal(&[]);
+        let way =
+            ConnectionArgs::way(name.map(str::to_owned), given, false, &mut terminal.io()).await.unwrap();
+        assert_eq!((way.endpoints == own(), way.token.is_some()), (is_used, is_used), "{name:?}");
     }
 }
