@@ -211,7 +211,7 @@ async fn a_slip_is_undone_while_the_cluster_goes_on_and_an_archive_gives_any_mom
     operator.read_as("--since '10m ago'", &format!("--yes --since {time}"));
     operator.read_as("'10m ago'", &time);
     // Nobody is asked without a terminal.
-    operator.read_as("Put these keys back as of revision 1204? [y/N] y", "…");
+    operator.read_as("Put these keys back in prod as of revision 1204? [y/N] y", "…");
     operator.follow("undo", &mut cluster, 1).await;
     assert_eq!(cluster.get(2, "config/mode", "linearizable").await.as_deref(), Some("green"));
     assert_eq!(cluster.get(3, "config/port", "linearizable").await.as_deref(), Some("8080"));

@@ -216,7 +216,11 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         [&name.to_uppercase(), "DELETED", "REVISION"],
         [&escape(&key), &deleted, &revision],
     )?;
-    if deleted > 1 { args.repeated.tell_undo(&key, revision, false, io) } else { Ok(()) }
+    if deleted > 1 {
+        args.repeated.bound(&args.client.connection, &client).tell_undo(&key, revision, false, io)
+    } else {
+        Ok(())
+    }
 }
 
 /// Deletes all keys that begin with `prefix`, as one write.

@@ -299,6 +299,17 @@ pub fn counted(count: u64, name: &str) -> String {
     format!("{count} {name}{plural}")
 }
 
+/// Text as one word of a command that is pasted into a POSIX shell or fish. Backslashes stand outside the
+/// quotes, because fish takes them for escapes inside.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,@+=".contains(c);
+    if !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    let inner = word.chars().map(|c| if matches!(c, '\'' | '\\') { format!(r"'\{c}'") } else { c.into() });
+    format!("'{}'", inner.collect::<String>())
+}
+
 /// Bytes as one word of a line: text stays as it is; control characters,
 /// backslashes and what is not UTF-8 become `\t`, `\n`, `\r`, `\\` or `\xHH`.
 pub(crate) fn escape(bytes: &[u8]) -> String {

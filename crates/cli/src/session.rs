@@ -10,7 +10,7 @@ use crate::args::{ClientArgs, ConnectionArgs, OutputArgs, help, with_port};
 use crate::contexts::{Context, Contexts, Reception};
 use crate::failure::Failure;
 use crate::login::{Credentials, no_password};
-use crate::output::{Environment, Io, or_dash};
+use crate::output::{Environment, Io, or_dash, quoted};
 
 pub(crate) const LOGIN_HELP: &str = help!(
     "  kvorum login prod --endpoints kv1,kv2,kv3 --cacert ca.crt --user root
@@ -74,7 +74,8 @@ pub(crate) async fn login(args: LogInArgs, io: &mut Io<'_>) -> Result<(), Failur
         if let Some(name) = name.filter(|_| is_other) {
             let message = format!("{name} is saved with other endpoints: {}", saved.endpoints.join(","));
             return Err(Failure::usage(message).hint(format!(
-                "choose another name, unset KVORUM_ENDPOINTS, or run `kvorum logout {name} --forget` first"
+                "choose another name, unset KVORUM_ENDPOINTS, or run `kvorum logout {} --forget` first",
+                quoted(name)
             )));
         }
         // Hosts that are new to it get nothing that was saved for the others.

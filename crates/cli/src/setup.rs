@@ -19,7 +19,7 @@ use crate::args::{OutputArgs, help};
 use crate::cert::{LOOPBACK, Owner, Store, cannot};
 use crate::failure::Failure;
 use crate::files::{PRIVATE, replace};
-use crate::output::{Io, counted};
+use crate::output::{Io, counted, quoted};
 use plan::{ADMIN, Machine, Plan, Ports, parse_host, parse_machine};
 
 /// The code of its failures.
@@ -164,7 +164,7 @@ fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &P
 /// Says what to do with the folders that were `written`, each of which is new or not.
 fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: Option<&str>) -> String {
     let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
-    let (admin, out) = (out.join(ADMIN), out.display());
+    let (admin, out) = (quoted(&out.join(ADMIN).to_string_lossy()), quoted(&out.to_string_lossy()));
     let mut parts = Vec::new();
     if let Some(Machine { name, .. }) = new.first() {
         let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
@@ -186,12 +186,12 @@ fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: O
     }
     if let (Some(password), Some(first)) = (password, plan.nodes.first()) {
         let endpoints: Vec<_> = plan.nodes.iter().map(|node| plan.endpoint(node)).collect();
-        let (admin, endpoints) = (admin.display(), endpoints.join(","));
+        let endpoints = quoted(&endpoints.join(","));
         parts.extend([
             "The cluster forms once all nodes are up. Then log in from here:".to_owned(),
             format!(
                 "  kvorum login {} --endpoints {endpoints} --cacert {admin}/ca.crt --user root",
-                plan.name
+                quoted(&plan.name)
             ),
             format!(
                 "The console is at https://{}/console/; have your browser trust {admin}/ca.crt.",

@@ -17,6 +17,7 @@ use serde::Serialize;
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{BAD, GOOD, Io, WARNING, human_size, or_dash};
+use crate::past::Repeated;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum status
@@ -38,6 +39,8 @@ const SETTLING_PAUSE: Duration = Duration::from_millis(250);
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
+    #[command(flatten)]
+    repeated: Repeated,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -124,10 +127,19 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         }
     };
     let _ = tokio::time::timeout(args.client.timeout_or(kvorum_client::DEFAULT_TIMEOUT) / 2, settling).await;
+    let connection = &args.client.connection;
+    let cluster = args.repeated.bound(connection, &client).text();
     if io.is_json() {
         io.json(&overview)?;
     } else {
-        print(&overview, client.preferred_endpoint(), io)?;
+        // Nodes name the other options that this command needs.
+        let place = Repeated::default().bound(connection, &client).text();
+        let openings = overview.nodes.iter_mut().flat_map(|node| &mut node.open);
+        for opening in openings.filter(|opening| opening.command.starts_with("kvorum auth ")) {
+            opening.command = format!("{} {place}", opening.command);
+        }
+        let node = args.repeated.at("endpoints", &connection.answering(&client)).text();
+        print(&overview, &cluster, &node, io)?;
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
         let hint = "clients may write to both; see \"Losing a majority\" in docs/emergency.md";
@@ -135,7 +147,9 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     }
     if overview.leader_id.is_some() {
         if !overview.alarms.is_empty() {
-            let hint = "fix its cause: NOSPACE then ends by itself, others end with `kvorum alarm disarm`";
+            let hint = format!(
+                "fix its cause: NOSPACE then ends by itself, others end with `kvorum alarm disarm {cluster}`"
+            );
             return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.damage.is_some()) {
@@ -154,8 +168,8 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     })
 }
 
-/// Prints the table, and below it all that is wrong. `endpoint` is one that answers.
-fn print(overview: &Overview, endpoint: &str, io: &mut Io<'_>) -> Result<(), Failure> {
+/// Prints the table, and below it all that is wrong. The options are those of [`advice::of`].
+fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
@@ -175,7 +189,7 @@ fn print(overview: &Overview, endpoint: &str, io: &mut Io<'_>) -> Result<(), Fai
             _ => io.line(&line)?,
         }
     }
-    for advice in advice::of(overview, endpoint) {
+    for advice in advice::of(overview, cluster, node) {
         io.line_in(advice.style, &advice.words)?;
         advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
     }

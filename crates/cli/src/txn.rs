@@ -87,7 +87,8 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let (deleted, has_put) = written(&answer.results);
     if deleted > 1 {
-        args.repeated.tell_undo(shared_prefix(&sent).unwrap_or_default(), answer.revision, has_put, io)?;
+        let options = args.repeated.bound(&args.client.connection, &client);
+        options.tell_undo(shared_prefix(&sent).unwrap_or_default(), answer.revision, has_put, io)?;
     }
     if answer.succeeded { Ok(()) } else { Err(Failure::Quiet(Exit::ConditionFailed)) }
 }

@@ -18,7 +18,7 @@ use crate::contexts::{Context, Contexts, Reception};
 use crate::failure::Failure;
 use crate::local::found_secret;
 use crate::login::{Credentials, LoginArgs};
-use crate::output::Io;
+use crate::output::{Io, quoted};
 
 /// How long a command goes on when nobody listens at any endpoint: enough for a
 /// node that is being restarted, short enough for a mistyped address.
@@ -176,7 +176,9 @@ impl ConnectionArgs {
         let question = format!("Your login to {name} has expired. Password of {user}: ");
         let password = self.login.password(&question, io)?.ok_or_else(|| {
             Failure::failed("invalid_token", format!("your login to {name} has expired")).hint(format!(
-                "log in again with `kvorum login {name}`, or add --user {user}, which also works in an outage"
+                "log in again with `kvorum login {}`, or add --user {}, which also works in an outage",
+                quoted(name),
+                quoted(&user)
             ))
         })?;
         let token = match stranger.timeout(RENEWAL).build()?.log_in(&user, &password).await {
@@ -233,6 +235,22 @@ impl ConnectionArgs {
         Ok(Way { tls: tls_of(&context), endpoints: context.endpoints, token })
     }
 
+    /// The endpoint at which `client` was last answered, as it was written.
+    pub(crate) fn answering(&self, client: &Client) -> String {
+        let answering = client.preferred_endpoint();
+        let mut written = self.settled().0.endpoints.into_iter();
+        written.find(|it| it.rsplit("://").next() == Some(answering)).unwrap_or_else(|| answering.to_owned())
+    }
+
+    /// An option and its value that lead to the cluster of `client` from any terminal and after any login:
+    /// the saved name, or else one endpoint.
+    pub(crate) fn place(&self, client: &Client) -> (&'static str, String) {
+        match self.saved.get() {
+            Some(saved) => ("context", saved.name.clone()),
+            None => ("endpoints", self.answering(client)),
+        }
+    }
+
     /// The cluster, and the credentials of its saved login.
     pub(super) fn settled(&self) -> (Context, Credentials) {
         match self.saved.get() {
@@ -265,7 +283,7 @@ impl ConnectionArgs {
             ("invalid_token" | "old_auth_revision" | "unauthenticated", Some(Saved { name, .. }))
                 if context.user.is_some() && !self.login.is_given() =>
             {
-                failure.hint(format!("log in again with `kvorum login {name}`"))
+                failure.hint(format!("log in again with `kvorum login {}`", quoted(name)))
             }
             ("unreachable", Some(Saved { name, .. })) if failure.hint_names("kvorum local") => {
                 failure.hint(format!("is the cluster {name} running? `kvorum login --list` shows all"))

@@ -19,6 +19,7 @@ use tokio::process::{Child, Command};
 use super::plan::{NodePlan, Plan};
 use super::tls::Certificates;
 use crate::failure::Failure;
+use crate::output::quoted;
 use crate::signals::StopSignals;
 
 /// A node finishes its requests and hands leadership over in this time.
@@ -182,12 +183,7 @@ impl Fleet {
 }
 
 fn shell_line(command: &std::process::Command, log: &Path) -> String {
-    let quoted = |word: &OsStr| {
-        let word = word.to_string_lossy();
-        let is_plain =
-            !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,".contains(c));
-        if is_plain { word.into_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-    };
+    let quoted = |word: &OsStr| quoted(&word.to_string_lossy());
     let words: Vec<_> =
         std::iter::once(command.get_program()).chain(command.get_args()).map(quoted).collect();
     let folder = std::env::current_dir().unwrap_or_else(|_| ".".into());

@@ -18,7 +18,7 @@ use tonic::Status;
 use super::side::{MIGRATION, Side};
 use crate::failure::Failure;
 use crate::files::{Unfinished, private, suffixed};
-use crate::output::{Io, human_size};
+use crate::output::{Io, human_size, quoted};
 
 /// Bytes between two looks at how far it is.
 const TOLD_EVERY: u64 = 4 << 20;
@@ -40,7 +40,7 @@ impl Saved {
     /// The facts about it, and how a cluster is made of it.
     pub(super) fn text(&self) -> String {
         let Self { path, revision, bytes } = self;
-        let path = path.display();
+        let path = quoted(&path.to_string_lossy());
         format!(
             "{path}: revision {revision}, {}\n\
              Make the new cluster of it, for Kvorum:\n  \

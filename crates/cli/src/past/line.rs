@@ -1,15 +1,18 @@
-//! The command line that undoes one revision, ready to paste into a shell.
+//! Command lines that are ready to paste into a shell, such as the one that undoes a revision.
+//!
+//! Each names its cluster: revisions and ids of members are valid in any other one too.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use kvorum_client::Client;
 use serde_json::json;
 
 use crate::args::ConnectionArgs;
 use crate::failure::Failure;
-use crate::output::Io;
+use crate::output::{Io, quoted};
 
-/// The connection options that were typed, without passwords and secrets: a line that lacked them would go
-/// to another cluster. Put it before the options themselves, because reading those uses them up.
+/// The connection options that were typed, without passwords, secrets and those that say where the cluster
+/// is. Put it before the options themselves, because reading those uses them up.
 #[derive(Debug, Default)]
 pub(crate) struct Repeated(Vec<String>);
 
@@ -25,15 +28,14 @@ impl FromArgMatches for Repeated {
             let value = values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",");
             let value = match name {
                 "user" => value.split(':').next().unwrap_or_default(),
+                "endpoints" | "context" => continue,
                 _ if option.is_hide_env_values_set() => continue,
                 _ => &value,
             };
-            if !option.get_action().takes_values() {
-                words.push(format!("--{name}"));
-            } else if value.starts_with('-') {
-                words.push(format!("--{name}={value}"));
+            if option.get_action().takes_values() {
+                words.extend(option_words(name, value));
             } else {
-                words.extend([format!("--{name}"), value.to_owned()]);
+                words.push(format!("--{name}"));
             }
         }
         Ok(Self(words))
@@ -54,7 +56,31 @@ impl Args for Repeated {
     }
 }
 
+fn option_words(name: &str, value: &str) -> Vec<String> {
+    if value.starts_with('-') {
+        vec![format!("--{name}={value}")]
+    } else {
+        vec![format!("--{name}"), value.to_owned()]
+    }
+}
+
 impl Repeated {
+    /// These options behind the one that leads to the cluster of `client`.
+    pub(crate) fn bound(&self, connection: &ConnectionArgs, client: &Client) -> Self {
+        let (name, value) = connection.place(client);
+        self.at(name, &value)
+    }
+
+    /// These options behind the option `name`.
+    pub(crate) fn at(&self, name: &str, value: &str) -> Self {
+        Self([option_words(name, value), self.0.clone()].concat())
+    }
+
+    /// The options as a part of a line.
+    pub(crate) fn text(&self) -> String {
+        self.0.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+    }
+
     /// Prints, on standard error, the line that undoes `revision` and nothing else. All keys that it has
     /// changed begin with `prefix`, and it may have created some if it `has_put`.
     pub(crate) fn tell_undo(
@@ -77,7 +103,7 @@ impl Repeated {
     }
 }
 
-/// The line that runs `kvorum undo` for `prefix` with the words `options`, quoted for a POSIX shell.
+/// The line that runs `kvorum undo` for `prefix` with the words `options`, quoted for a shell.
 pub fn undo_line(prefix: &str, options: impl Iterator<Item = String>) -> String {
     let mut words: Vec<_> = options.map(|word| quoted(&word)).collect();
     if prefix.starts_with('-') {
@@ -88,8 +114,13 @@ pub fn undo_line(prefix: &str, options: impl Iterator<Item = String>) -> String 
     format!("kvorum undo {}", words.join(" "))
 }
 
-fn quoted(word: &str) -> String {
-    let is_plain =
-        !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:,@+".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_backslash_stands_inside_quotes() {
+        let line = undo_line(r"a\'b c", ["=x".to_owned()].into_iter());
+        assert_eq!(line, r"kvorum undo 'a'\\''\''b c' '=x'");
+    }
 }

@@ -123,7 +123,8 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let wish = Wish { prefix, now, past, until, exact: args.exact };
     let (printer, newer) = show(&wish, io).await?;
     let count = printer.count();
-    let goes_on = count > 0 && !args.dry_run && (args.yes || confirm(io, count, &wish.past)?);
+    let (_, cluster) = args.client.connection.place(&client);
+    let goes_on = count > 0 && !args.dry_run && (args.yes || confirm(io, count, &wish.past, &cluster)?);
     let mut writer = Writer::new(&client);
     if goes_on {
         let end = write(&mut writer, &wish, count, &mut StopSignals::new()?, io).await;
@@ -141,7 +142,12 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     if printer.removed > 1 {
         for part in &writer.parts {
-            args.repeated.tell_undo(&wish.prefix, part.revision, true, io)?;
+            args.repeated.bound(&args.client.connection, &client).tell_undo(
+                &wish.prefix,
+                part.revision,
+                true,
+                io,
+            )?;
         }
     }
     if writer.left_alone.count == 0 { Ok(()) } else { Err(left_alone(&writer.left_alone)) }
@@ -171,10 +177,10 @@ async fn show(wish: &Wish, io: &mut Io<'_>) -> Result<(Printer, Named), Failure>
 }
 
 /// Asks whether to write.
-fn confirm(io: &mut Io<'_>, count: u64, past: &State) -> Result<bool, Failure> {
+fn confirm(io: &mut Io<'_>, count: u64, past: &State, cluster: &str) -> Result<bool, Failure> {
     io.out.flush()?;
     let keys = if count == 1 { "this key" } else { "these keys" };
-    let question = format!("Put {keys} back as of revision {}? [y/N] ", past.revision());
+    let question = format!("Put {keys} back in {cluster} as of revision {}? [y/N] ", past.revision());
     io.terminal.confirm(&question)?.ok_or_else(|| {
         Failure::new(Exit::Usage, "input", "nothing was changed, because there is no terminal to ask on")
             .hint("add --yes to write without a question, or --dry-run to see what would be written")

@@ -276,3 +276,17 @@ async fn load_goes_to_a_saved_cluster_only_if_that_is_named() {
         assert_eq!((way.endpoints == own(), way.token.is_some()), (is_used, is_used), "{name:?}");
     }
 }
+
+#[tokio::test]
+async fn a_printed_line_names_the_saved_cluster_or_the_endpoint_that_has_answered() {
+    let answer = json!({ "node_id": 1, "version": "0", "addr": "a:1", "role": "leader", "term": 1,
+                         "revision": 8, "succeeded": true,
+                         "results": [{ "delete": { "revision": 8, "deleted": 2 } }] });
+    let node = Scripted::steps([Step::reply(200, answer.to_string())]).await;
+    let (home, addr) = (Home(tempfile::tempdir().unwrap()), node.addr());
+    let said = home.ok(&format!("del --prefix a --endpoints 127.0.0.1:1,http://{addr}"), &[]).await;
+    assert!(said.ends_with(&format!("--until 8 --endpoints http://{addr}\n")), "{said}");
+    home.ok(&format!("login prod --endpoints {addr}"), &[]).await;
+    let said = home.ok("del --prefix a", &[]).await;
+    assert!(said.ends_with("to undo: kvorum undo a --since 7 --until 8 --context prod\n"), "{said}");
+}

@@ -13,8 +13,13 @@ const FAR_BEHIND: u64 = 100_000;
 /// A certificate with fewer days left is named.
 const FEW_DAYS: i64 = 14;
 
-const MAKE_ROOM: &str = "kvorum del --prefix PREFIX   # keys that you can do without
-kvorum compact REVISION      # the revision that this has printed";
+fn make_room(cluster: &str) -> String {
+    format!(
+        "kvorum del --prefix PREFIX {cluster}   # keys that you can do without
+kvorum compact REVISION {cluster}      # the revision that this has printed
+# after that, nothing before that revision can be undone, not even this deletion"
+    )
+}
 
 /// A finding, and the commands that help, one a line.
 pub(super) struct Advice {
@@ -29,22 +34,25 @@ impl Advice {
     }
 }
 
-/// All that there is to say of a cluster in which `endpoint` answers.
-pub(super) fn of(overview: &Overview, endpoint: &str) -> Vec<Advice> {
-    let mut all: Vec<_> = overview.nodes.iter().flat_map(|node| of_node(overview, node)).collect();
+/// All that there is to say of a cluster to which the options `cluster` lead. The options `answering` lead
+/// to one node of it that answers.
+pub(super) fn of(overview: &Overview, cluster: &str, answering: &str) -> Vec<Advice> {
+    let mut all: Vec<_> = overview.nodes.iter().flat_map(|node| of_node(overview, node, cluster)).collect();
     all.extend(overview.alarms.iter().map(|Alarm { member_id, alarm }| {
         let steps = match alarm.as_str() {
-            "NOSPACE" => MAKE_ROOM,
-            _ => "kvorum alarm disarm corrupt   # once the data is sound, and not after a migration",
+            "NOSPACE" => make_room(cluster),
+            _ => format!(
+                "kvorum alarm disarm corrupt {cluster}   # once the data is sound; not after a migration"
+            ),
         };
         Advice::new(BAD, format!("the alarm {alarm} of member {member_id} is raised"), steps)
     }));
-    all.extend(of_majority(overview, endpoint));
+    all.extend(of_majority(overview, cluster, answering));
     all
 }
 
 /// Counts the voters; `None` if no node has told who they are.
-fn of_majority(overview: &Overview, endpoint: &str) -> Option<Advice> {
+fn of_majority(overview: &Overview, cluster: &str, answering: &str) -> Option<Advice> {
     let voters = || overview.nodes.iter().filter(|node| node.membership == Some(MemberRole::Voter));
     let all = voters().count();
     let (needed, of_all) = (all / 2 + 1, format!("of {}", counted(all as u64, "voter")));
@@ -66,14 +74,15 @@ fn of_majority(overview: &Overview, endpoint: &str) -> Option<Advice> {
     }
     let running = voters().filter(|node| node.reachable).count();
     if running >= needed {
-        let steps =
-            "kvorum status   # again in a few seconds; if it stays so, check the network between the nodes";
+        let steps = format!(
+            "kvorum status {cluster}   # again in a few seconds; if it stays so, check the nodes' network"
+        );
         return Some(Advice::new(BAD, format!("{running} {of_all} running, but they have no leader"), steps));
     }
     let steps = format!(
         "{}
 # only if they are gone for good, save what is left:
-kvorum backup create before.backup --consistency local --endpoints {endpoint}
+kvorum backup create before.backup --consistency local {answering}
 # then, on the machine of that node (this changes nothing yet):
 systemctl stop kvorum
 kvorum recover --data-dir /var/lib/kvorum",
@@ -89,7 +98,7 @@ fn start(overview: &Overview, place: &str) -> String {
     format!("systemctl start kvorum   # {place}{or}")
 }
 
-fn of_node(overview: &Overview, node: &Node) -> Vec<Advice> {
+fn of_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
     let who = node.id.map_or_else(|| node.addr.clone(), |id| format!("node {id} at {}", node.addr));
     let (host, port) = node.addr.rsplit_once(':').unwrap_or((&node.addr, "PORT"));
     let mut found = Vec::new();
@@ -102,26 +111,29 @@ fn of_node(overview: &Overview, node: &Node) -> Vec<Advice> {
             format!(
                 "{}
 # if it is gone for good, start an empty node with --id {next} on a new machine, then:
-kvorum member replace {id} NEW-HOST:{port}",
+kvorum member replace {id} NEW-HOST:{port} {cluster}",
                 start(overview, "on its machine")
             )
         });
         say(BAD, format!("is unreachable: {error}"), &steps.unwrap_or_default());
     } else if let Some(reason) = &node.not_ready_reason {
         if overview.is_behind(node) {
-            let steps =
-                "kvorum status   # again in a few seconds; if it stays so, check its network and its log";
+            let steps = format!(
+                "kvorum status {cluster}   # again shortly; if it stays so, check its network and its log"
+            );
             say(
                 WARNING,
                 format!("is not ready: it is out of touch with the leader, and believes: {reason}"),
-                steps,
+                &steps,
             );
         } else {
             say(WARNING, format!("is not ready: {reason}"), "");
         }
     } else if let Some(lag) = node.lag.filter(|lag| *lag > FAR_BEHIND) {
-        let steps = "kvorum member list   # if its lag does not shrink, check its disk and its network";
-        say(WARNING, format!("is {lag} log entries behind"), steps);
+        let steps = format!(
+            "kvorum member list {cluster}   # if its lag does not shrink, check its disk and its network"
+        );
+        say(WARNING, format!("is {lag} log entries behind"), &steps);
     }
     // A node that serves nobody for it has said so above.
     if let Some(damage) = node.damage.as_ref().filter(|_| node.not_ready_reason != node.damage) {
@@ -146,7 +158,7 @@ scp certs/NAME.crt certs/NAME.key {host}:/etc/kvorum/   # over the old ones; no 
         say(
             WARNING,
             format!("has {free} of disk space left; below {reserve} no data can be added"),
-            MAKE_ROOM,
+            &make_room(cluster),
         );
     }
     found

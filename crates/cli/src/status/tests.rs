@@ -194,9 +194,12 @@ async fn it_says_how_many_more_can_fail_and_what_to_do_about_those_that_have() {
     let whole = shown(&three(3)).await;
     assert!(whole.ends_with("0.1.0\n3 of 3 voters ready: 1 can fail without an outage\n"), "{whole}");
     let one_down = shown(&three(2)).await;
-    for part in
-        ["\n  systemctl start", "--id 4", "replace 3 NEW-HOST:7\n", "the next failure stops the cluster"]
-    {
+    for part in [
+        "\n  systemctl start",
+        "--id 4",
+        "replace 3 NEW-HOST:7 --endpoints 127.",
+        "the next failure stops the cluster",
+    ] {
         assert!(one_down.contains(part), "{one_down}");
     }
     let two_down = shown(&three(1)).await;
@@ -220,6 +223,9 @@ async fn trouble_that_is_coming_is_named_with_its_command() {
     {
         assert!(out.contains(part), "{out}");
     }
+    assert!(out.contains("nothing before that revision can be undone"), "{out}");
+    let mut commands = out.lines().filter(|line| line.starts_with("  kvorum ") && !line.contains(" cert "));
+    assert!(commands.all(|line| line.contains(" --endpoints 127.")), "{out}");
 }
 
 #[tokio::test]
