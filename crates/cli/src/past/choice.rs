@@ -2,12 +2,15 @@
 //!
 //! The store does not know who wrote a key, so revisions decide. A key that was created after the moment to
 //! which the keys go back is taken to be somebody's own, even where it replaces a deleted one. If the
-//! mistake has a known end, so is every key that was written after that.
+//! mistake has a known end, so is every key that was written after that. A key whose lease has ended
+//! is left alone too: it may be a lock that was released, and nothing would ever delete it again.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use kvorum_client::Item;
+use kvorum_client::{Client, Item};
 
 use super::compare::{Comparison, Difference};
 use super::state::{Reader, State};
@@ -29,18 +32,40 @@ pub(super) struct Wish {
     pub(super) until: Option<State>,
     /// Takes back the creation of keys too.
     pub(super) exact: bool,
+    /// Brings back keys whose lease has ended too.
+    pub(super) ended_leases: bool,
+    pub(super) client: Client,
+    /// Whether each lease lived when it was first asked for. A list of all would need the right to read
+    /// others' keys.
+    pub(super) leases: RefCell<BTreeMap<i64, bool>>,
 }
 
 impl Wish {
     /// Begins to read what has to be written. It is the same each time.
     pub(super) async fn open(&self) -> Result<Choice<'_>, Failure> {
-        let comparison = Comparison::open(&self.now, &self.past, &self.prefix, false).await?;
+        let mut comparison = Comparison::open(&self.now, &self.past, &self.prefix, false).await?;
+        comparison.heeds_leases = true;
         let mut until = None;
         if let Some(state) = &self.until {
             let mut reader = state.read(&self.prefix, true);
             until = Some((reader.next().await?, reader));
         }
-        Ok(Choice { wish: self, comparison, until, newer: Named::default() })
+        Ok(Choice { wish: self, comparison, until, newer: Named::default(), ended: Named::default() })
+    }
+
+    /// Whether the key had a lease in the past state that has ended since.
+    pub(super) async fn has_lost_lease(&self, difference: &Difference) -> Result<bool, Failure> {
+        let Some(lease) = difference.to.as_ref().and_then(|past| past.lease) else { return Ok(false) };
+        if let Some(lives) = self.leases.borrow().get(&lease) {
+            return Ok(!lives);
+        }
+        let lives = match self.client.lease_time_to_live(lease, false).await {
+            Ok(_) => true,
+            Err(error) if error.code() == "lease_not_found" => false,
+            Err(error) => return Err(error.into()),
+        };
+        self.leases.borrow_mut().insert(lease, lives);
+        Ok(!lives)
     }
 
     /// Whether the key as it is now was created after the past state.
@@ -59,6 +84,8 @@ pub(super) struct Choice<'a> {
     until: Option<(Option<Item>, Reader)>,
     /// The keys that were left out so far because they are newer.
     pub(super) newer: Named,
+    /// Those that were left out because their lease has ended.
+    pub(super) ended: Named,
 }
 
 impl Choice<'_> {
@@ -80,8 +107,15 @@ impl Choice<'_> {
                 }
                 is_newer |= then != written_at(difference.from.as_ref());
             }
+            let has_lost_lease = self.wish.has_lost_lease(&difference).await?;
+            if has_lost_lease && difference.is_of_lease_alone() {
+                // There is nothing to go back to.
+                continue;
+            }
             if is_newer {
                 self.newer.add(difference.key);
+            } else if has_lost_lease && !self.wish.ended_leases {
+                self.ended.add(difference.key);
             } else {
                 chosen.push(difference);
             }

@@ -24,12 +24,21 @@ pub(super) struct Difference {
     pub(super) to: Option<Item>,
 }
 
+impl Difference {
+    /// Whether the key holds the same in both states.
+    pub(super) fn is_of_lease_alone(&self) -> bool {
+        is_same(self.from.as_ref(), self.to.as_ref())
+    }
+}
+
 /// The differences between two states, in the order of keys.
 pub(super) struct Comparison<'a> {
     from: Side<'a>,
     to: Side<'a>,
     /// Leaves values out: a key that was written counts then, whatever it holds. For states of one history.
     keys_only: bool,
+    /// A key that holds the same with another lease counts too.
+    pub(super) heeds_leases: bool,
 }
 
 struct Side<'a> {
@@ -64,6 +73,7 @@ impl<'a> Comparison<'a> {
             from: Side::open(from, prefix, is_one_history).await?,
             to: Side::open(to, prefix, is_one_history).await?,
             keys_only,
+            heeds_leases: false,
         })
     }
 
@@ -82,12 +92,17 @@ impl<'a> Comparison<'a> {
             if !self.keys_only {
                 self.from.state.read_values(found.iter_mut().filter_map(|one| one.from.as_mut())).await?;
                 self.to.state.read_values(found.iter_mut().filter_map(|one| one.to.as_mut())).await?;
-                found.retain(|one| !is_same(one.from.as_ref(), one.to.as_ref()));
+                found.retain(|one| !self.is_same(one.from.as_ref(), one.to.as_ref()));
             }
             if !found.is_empty() {
                 return Ok(Some(found));
             }
         }
+    }
+
+    fn is_same(&self, from: Option<&Item>, to: Option<&Item>) -> bool {
+        let lease = |item: Option<&Item>| item.and_then(|item| item.lease);
+        is_same(from, to) && (!self.heeds_leases || lease(from) == lease(to))
     }
 
     /// The next key that may differ, as far as is known before all values are read.
@@ -102,7 +117,8 @@ impl<'a> Comparison<'a> {
             let from = if order.is_le() { self.from.take().await? } else { None };
             let to = if order.is_ge() { self.to.take().await? } else { None };
             let (before, after) = (from.as_ref(), to.as_ref());
-            let is_alike = if self.keys_only { is_unwritten(before, after) } else { is_same(before, after) };
+            let is_alike =
+                if self.keys_only { is_unwritten(before, after) } else { self.is_same(before, after) };
             if !is_alike {
                 return Ok(Some(Difference { key, from, to }));
             }

@@ -69,7 +69,8 @@ impl Printer {
         Ok(io.out.flush()?)
     }
 
-    fn text(&self, io: &mut Io<'_>, Difference { key, from, to }: &Difference) -> Result<(), Failure> {
+    fn text(&self, io: &mut Io<'_>, difference: &Difference) -> Result<(), Failure> {
+        let Difference { key, from, to } = difference;
         let key = escape(key);
         if self.keys_only {
             let (sign, style) = match (from, to) {
@@ -80,11 +81,16 @@ impl Printer {
             return io.line_in(style, &format!("{sign} {key}"));
         }
         let (before, after) = (value(from.as_ref()), value(to.as_ref()));
-        if from.is_some() {
-            io.line_in(BAD, &format!("- {key}\t{}", shown_value(before, after)))?;
+        let lease = |item: &Item| match item.lease {
+            _ if !difference.is_of_lease_alone() => String::new(),
+            Some(lease) => format!("\t(lease {lease})"),
+            None => "\t(no lease)".to_owned(),
+        };
+        if let Some(from) = from {
+            io.line_in(BAD, &format!("- {key}\t{}{}", shown_value(before, after), lease(from)))?;
         }
-        if to.is_some() {
-            io.line_in(GOOD, &format!("+ {key}\t{}", shown_value(after, before)))?;
+        if let Some(to) = to {
+            io.line_in(GOOD, &format!("+ {key}\t{}{}", shown_value(after, before), lease(to)))?;
         }
         Ok(())
     }

@@ -125,7 +125,7 @@ async fn a_diff_tells_what_differs_and_reads_no_value_that_was_not_written() {
 
 /// Puts all keys back as they were at revision 5.
 async fn put_back(node: &Scripted, captured: &mut Captured, more: &[&str]) -> Exit {
-    captured.run(node, &[&["undo", "", "--since", "5", "--exact"], more].concat()).await
+    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--ended-leases"], more].concat()).await
 }
 
 #[tokio::test]
@@ -387,4 +387,54 @@ async fn a_time_on_which_the_nodes_do_not_agree_is_no_moment() {
     assert_eq!(exit, Exit::NotFound);
     let told = "2020-01-02 03:05:00 UTC: 3 says node 1, 5 says node 2, 9 says node 3\nhint: ";
     assert!(captured.err().contains(told), "{}", captured.err());
+}
+
+#[tokio::test]
+async fn a_key_whose_lease_has_ended_is_left_alone_and_named_before_anything_is_written() {
+    for ends_late in [false, true] {
+        let node = Scripted::start(move |request| {
+            if ends_late && request.target == "/v1/leases/7" {
+                Step::reply(200, r#"{"revision":9,"id":7,"ttl":1,"granted_ttl":10}"#)
+            } else if String::from_utf8_lossy(&request.body).contains(r#""lease":7"#) {
+                Step::reply(
+                    404,
+                    r#"{"error":{"code":"lease_not_found","message":"m","details":{"lease":7}}}"#,
+                )
+            } else {
+                cluster(request, "")
+            }
+        });
+        let (node, mut captured) = (node.await, Captured::default());
+        let exit = captured.run(&node, &["undo", "", "--since", "5", "--yes"]).await;
+        assert_eq!(exit, if ends_late { Exit::ConditionFailed } else { Exit::Done }, "{}", captured.err());
+        assert_eq!(captured.out().contains("back for good): b\nput back 1 key"), !ends_late);
+        let write = writes(&node).pop().unwrap();
+        assert!(write.contains("gone") && !write.contains("old"), "{write}");
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_the_lease_alone_is_undone_unless_the_old_lease_has_ended() {
+    for (old, shown) in [(0, Some("(no lease)")), (8, Some("(lease 8)")), (7, None)] {
+        let node = Scripted::start(move |request| {
+            let body = String::from_utf8_lossy(&request.body);
+            let is_past = request.target.contains("revision=5") || body.contains(r#""revision":5"#);
+            let key = if is_past { ("k", "v", 3, old) } else { ("k", "v", 8, 9) };
+            let answer = if request.target.starts_with("/v1/kv") {
+                json!({ "revision": 9, "items": [item(&key, true)], "more": false })
+            } else if body.contains(r#""get""#) {
+                let found = json!({ "get": { "revision": 9, "count": 1, "items": [item(&key, false)] } });
+                json!({ "revision": 9, "succeeded": true, "results": [found] })
+            } else {
+                return cluster(request, "");
+            };
+            Step::reply(200, answer.to_string())
+        });
+        let (node, mut captured) = (node.await, Captured::default());
+        assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
+        let told = shown.map_or("nothing to undo".to_owned(), |old| format!("v\t(lease 9)\n+ k\tv\t{old}\n"));
+        assert!(captured.out().contains(&told), "{}", captured.out());
+        let leases: Vec<_> = writes(&node).iter().map(|write| write.contains(r#""lease":8"#)).collect();
+        assert_eq!(leases, Vec::from_iter(shown.map(|_| old == 8)));
+    }
 }

@@ -4,6 +4,7 @@
 //! nothing has to be held and exactly what was shown is written. Keys that are back do not differ any more:
 //! a run that was broken off is repeated as it was, and goes on with the rest.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 
 use clap::Args;
@@ -11,7 +12,7 @@ use futures_util::FutureExt as _;
 use kvorum_archive::Target;
 use serde_json::json;
 
-use super::choice::{Named, Wish};
+use super::choice::{Choice, Named, Wish};
 use super::line::Repeated;
 use super::shown::Printer;
 use super::state::State;
@@ -35,11 +36,13 @@ old values, whoever changed them. Keys that were created since are left alone, u
 
 A MOMENT is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
 such as +01:00) or '10m ago'. The cluster keeps 24 hours of its past, unless it is configured
-otherwise. A key whose lease has ended comes back without one."
+otherwise. Keys whose lease has ended, such as released locks, are left alone unless you add
+--ended-leases."
 );
 
 /// Arguments of `undo`.
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags of the command line")]
 pub struct UndoArgs {
     /// The keys that begin with this; '' is every key
     prefix: OsString,
@@ -52,6 +55,9 @@ pub struct UndoArgs {
     /// Also remove or overwrite keys that were created since
     #[arg(long)]
     exact: bool,
+    /// Also bring back keys whose lease has ended; they come back without one, and stay
+    #[arg(long)]
+    ended_leases: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -120,18 +126,27 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if until.as_ref().is_some_and(|until| until.revision() < past.revision()) {
         return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
     }
-    let wish = Wish { prefix, now, past, until, exact: args.exact };
-    let (printer, newer) = show(&wish, io).await?;
+    let wish = Wish {
+        prefix,
+        now,
+        past,
+        until,
+        exact: args.exact,
+        ended_leases: args.ended_leases,
+        client: client.clone(),
+        leases: RefCell::default(),
+    };
+    let (printer, choice) = show(&wish, io).await?;
     let count = printer.count();
     let (_, cluster) = args.client.connection.place(&client);
     let goes_on = count > 0 && !args.dry_run && (args.yes || confirm(io, count, &wish.past, &cluster)?);
-    let mut writer = Writer::new(&client);
+    let mut writer = Writer::new(&wish);
     if goes_on {
         let end = write(&mut writer, &wish, count, &mut StopSignals::new()?, io).await;
         io.clear_progress();
         end.map_err(|failure| broken_off(failure, &writer, count, &wish))?;
     }
-    printer.end(io, told(&writer, &newer, args.dry_run))?;
+    printer.end(io, told(&writer, &choice, args.dry_run))?;
     if !io.is_json() && count > 0 {
         io.line(&outcome(&writer))?;
     }
@@ -153,8 +168,8 @@ pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure>
     if writer.left_alone.count == 0 { Ok(()) } else { Err(left_alone(&writer.left_alone)) }
 }
 
-/// Prints what would change, and the keys that would not because they are newer.
-async fn show(wish: &Wish, io: &mut Io<'_>) -> Result<(Printer, Named), Failure> {
+/// Prints what would change, and the keys that would not because they are newer or their lease has ended.
+async fn show<'a>(wish: &'a Wish, io: &mut Io<'_>) -> Result<(Printer, Choice<'a>), Failure> {
     // A state that can't be read fails before anything is printed.
     let mut choice = wish.open().await?;
     let mut printer = Printer::new(false);
@@ -172,8 +187,12 @@ async fn show(wish: &Wish, io: &mut Io<'_>) -> Result<(Printer, Named), Failure>
             };
             io.line(&format!("left alone, {why}: {}", choice.newer))?;
         }
+        if choice.ended.count > 0 {
+            let why = "their lease has ended (--ended-leases brings them back for good)";
+            io.line(&format!("left alone, {why}: {}", choice.ended))?;
+        }
     }
-    Ok((printer, choice.newer))
+    Ok((printer, choice))
 }
 
 /// Asks whether to write.
@@ -246,19 +265,21 @@ fn outcome(writer: &Writer<'_>) -> String {
 }
 
 /// The written keys, for programs.
-fn told(writer: &Writer<'_>, newer: &Named, dry_run: bool) -> Object {
+fn told(writer: &Writer<'_>, choice: &Choice<'_>, dry_run: bool) -> Object {
     let parts = writer.parts.iter().map(|part| json!({ "revision": part.revision, "keys": part.keys }));
     Object::new(
         json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
     )
     .with("parts", parts.collect::<Vec<_>>())
     .with("left_alone", writer.left_alone.json())
-    .with("newer", newer.json())
+    .with("newer", choice.newer.json())
+    .with("lease_ended", choice.ended.json())
 }
 
 /// The failure to put back keys that somebody has written meanwhile.
 fn left_alone(keys: &Named) -> Failure {
-    let message = format!("somebody has written these keys meanwhile, and they are left alone: {keys}");
+    let message =
+        format!("these keys were written or lost their lease meanwhile, and are left alone: {keys}");
     Failure::new(Exit::ConditionFailed, "condition_failed", message)
         .hint("`kvorum history KEY` shows what was written")
 }

@@ -5,16 +5,15 @@
 //! others of a transaction come back at one revision. The inner ones are grouped, since each list of a
 //! transaction has a bound.
 
-use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
 use kvorum_client::{
-    Client, Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnAnswer,
+    Compare, Error, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnAnswer,
 };
 use serde_json::Value;
 
-use super::choice::Named;
+use super::choice::{Named, Wish};
 use super::compare::Difference;
 use crate::failure::Failure;
 
@@ -66,25 +65,22 @@ pub(super) struct Part {
 
 /// Sets keys back, and knows how far it has come.
 pub(super) struct Writer<'a> {
-    client: &'a Client,
+    wish: &'a Wish,
     waiting: Vec<Change>,
     bytes: usize,
-    /// Whether each lease lives that was asked for. A list of all would need the right to read others' keys.
-    leases: BTreeMap<i64, bool>,
     pub(super) parts: Vec<Part>,
-    /// Keys that somebody has written meanwhile.
+    /// Keys that somebody has written meanwhile, or whose lease has ended meanwhile.
     pub(super) left_alone: Named,
     /// Keys that have come back without the lease that they had.
     pub(super) without_lease: u64,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(client: &'a Client) -> Self {
+    pub(super) fn new(wish: &'a Wish) -> Self {
         Self {
-            client,
+            wish,
             waiting: Vec::new(),
             bytes: 0,
-            leases: BTreeMap::new(),
             parts: Vec::new(),
             left_alone: Named::default(),
             without_lease: 0,
@@ -102,34 +98,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds a key that is to be as in the state `to` of the difference, and was compared with `from`.
-    pub(super) async fn add(&mut self, Difference { key, from, to }: Difference) -> Result<(), Failure> {
-        let past = match to {
-            None => None,
-            Some(item) => {
-                let lease = self.living(item.lease).await?;
-                Some((item.value.unwrap_or_default(), lease))
-            }
-        };
+    pub(super) async fn add(&mut self, difference: Difference) -> Result<(), Failure> {
+        let has_lost_lease = self.wish.has_lost_lease(&difference).await?;
+        self.without_lease += u64::from(has_lost_lease);
+        let Difference { key, from, to } = difference;
+        let past = to.map(|item| (item.value.unwrap_or_default(), item.lease.filter(|_| !has_lost_lease)));
         let change = Change { key, expected: from.map_or(0, |from| from.mod_revision), past };
         self.bytes += change.bytes();
         self.waiting.push(change);
         Ok(())
-    }
-
-    /// The lease, if it still lives.
-    async fn living(&mut self, lease: Option<i64>) -> Result<Option<i64>, Failure> {
-        let Some(lease) = lease else { return Ok(None) };
-        let lives = match self.leases.get(&lease) {
-            Some(lives) => *lives,
-            None => match self.client.lease_time_to_live(lease, false).await {
-                Ok(_) => true,
-                Err(error) if error.code() == "lease_not_found" => false,
-                Err(error) => return Err(error.into()),
-            },
-        };
-        self.leases.insert(lease, lives);
-        self.without_lease += u64::from(!lives);
-        Ok(lives.then_some(lease))
     }
 
     /// Writes what waits: all at one revision, unless the cluster takes only less at once.
@@ -140,7 +117,7 @@ impl<'a> Writer<'a> {
             if changes.is_empty() {
                 continue;
             }
-            let outcome = self.client.txn(&transaction(&changes)).await;
+            let outcome = self.wish.client.txn(&transaction(&changes)).await;
             match outcome {
                 Ok(answer) => self.note(changes, &answer)?,
                 Err(Error::Api { code, .. }) if changes.len() > 1 && TOO_MUCH.contains(&code.as_str()) => {
@@ -158,19 +135,24 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Takes a lease that has ended since from the changes; answers whether any had it.
-    fn detach(&mut self, changes: &mut [Change], ended: Option<&Value>) -> bool {
+    /// Takes the changes with a lease that has ended since out, or only their lease if that is wanted.
+    /// Answers whether any had it.
+    fn detach(&mut self, changes: &mut Vec<Change>, ended: Option<&Value>) -> bool {
         let Some(ended) = ended.and_then(Value::as_i64) else { return false };
-        self.leases.insert(ended, false);
-        let mut keys = 0;
-        for (_, lease) in changes.iter_mut().filter_map(|change| change.past.as_mut()) {
-            if *lease == Some(ended) {
-                *lease = None;
-                keys += 1;
+        let mut had_it = false;
+        changes.retain_mut(|change| {
+            if change.past.as_mut().and_then(|(_, lease)| lease.take_if(|lease| *lease == ended)).is_none() {
+                return true;
             }
-        }
-        self.without_lease += keys;
-        keys > 0
+            had_it = true;
+            if self.wish.ended_leases {
+                self.without_lease += 1;
+            } else {
+                self.left_alone.add(change.key.clone());
+            }
+            self.wish.ended_leases
+        });
+        had_it
     }
 
     /// Notes what came of a transaction.
