@@ -79,6 +79,7 @@ image_runs() {
     mkdir -p "$IMAGE/root" && tar -xf "$RELEASE"/*-image-*.tar -C "$IMAGE" &&
         manifest=$(blob '.manifests[0]' "$IMAGE/index.json") && config=$(blob .config "$manifest") &&
         layer=$(blob '.layers[0]' "$manifest") && tar -xzf "$layer" -C "$IMAGE/root" || return
+    cat /usr/share/ca-certificates/mozilla/*.crt | cmp - "$IMAGE/root/etc/ssl/certs/ca-certificates.crt" || return
     install -D -m 666 /dev/null "$IMAGE/root/dev/null"
     mapfile -t variables < <(jq -r '.config.Env[]' "$config")
     mapfile -t command < <(jq -r '.config | .Entrypoint[], .Cmd[]' "$config")
@@ -93,6 +94,14 @@ image_runs() {
     until_true 'its health check passes' "${inside[@]}" "${command[@]//127.0.0.1:21001/$http}" &&
         "${inside[@]}" kvorum init && "${inside[@]}" kvorum put greeting hello &&
         [[ $("${inside[@]}" kvorum get greeting) == hello ]]
+}
+
+# An image without its libraries would not start.
+failure_ends_the_release() {
+    local broken=$ETCD_WORK/broken
+    install -D /dev/stdin "$broken/ldd" <<<$'#!/bin/sh\ntouch "$0.ran"; exit 1' &&
+        ! PATH=$broken:$PATH "$PACKAGING/release.sh" --maintainer "$MAINTAINER" --binary "$BINARY" --fast "$broken/release" &&
+        [[ -e $broken/ldd.ran && ! -e $broken/release ]]
 }
 
 # ---- the Debian package
@@ -237,6 +246,7 @@ part 'a release is made' is_built || exit 1
 # It takes as long as all the rest.
 apart part 'lintian finds nothing in the Debian package' pleases_lintian
 part 'the release is complete' is_complete || failed=1
+part 'a step that fails ends the release' failure_ends_the_release || failed=1
 part 'its materials are listed' materials_are_listed || failed=1
 part 'the unit is valid and closed' unit_is_right || failed=1
 part 'its manual can be read' has_a_manual || failed=1

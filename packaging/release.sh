@@ -10,6 +10,7 @@
 #
 # Without --binary it builds the server, and one for arm64 too if a cross compiler is installed.
 set -euo pipefail
+shopt -s inherit_errexit
 
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../scripts/lib.sh"
@@ -108,18 +109,21 @@ instruction() {
 
 # fill_image FOLDER: prints the Debian packages whose files it has copied there.
 fill_image() {
-    local user file package programs=() packages=(ca-certificates)
+    local user file libraries package programs=() packages=(ca-certificates)
     user=$(instruction USER)
-    mkdir -p "$1"/{etc,proc,usr/bin,usr/lib,usr/lib64,var/lib/dpkg/status.d}
+    mkdir -p "$1"/{etc/ssl/certs,proc,usr/bin,usr/lib,usr/lib64,var/lib/dpkg/status.d}
     ln -s usr/{bin,lib,lib64} "$1"
     mkdir -m 1777 "$1/tmp"
     install "$WORK/kvorum-$VERSION-linux-$ARCH/kvorum" "$1/usr/bin"
     ln -s kvorum "$1/usr/bin/etcd"
     printf 'root:x:0:0::/:/bin/sh\nkvorum:x:%s::/var/lib/kvorum:/bin/sh\n' "$user" >"$1/etc/passwd"
     printf 'root:x:0:\nkvorum:x:%s:\n' "${user#*:}" >"$1/etc/group"
-    cp --parents --dereference /etc/os-release /etc/ssl/certs/ca-certificates.crt "$1"
+    cp --parents --dereference /etc/os-release "$1"
+    # Public authorities only: this system's own bundle may hold private ones.
+    cat /usr/share/ca-certificates/mozilla/*.crt >"$1/etc/ssl/certs/ca-certificates.crt"
     programs=("${IMAGE_PROGRAMS[@]/#//usr/bin/}")
-    for file in "${programs[@]}" $(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u); do
+    libraries=$(ldd "$BINARY" "${programs[@]}" | grep -oP '\s\K/\S+(?= \()' | sort -u)
+    for file in "${programs[@]}" $libraries; do
         install -D "$file" "$1$file"
         file=$(realpath "$file")
         # Older packages know their files without /usr.
@@ -187,7 +191,8 @@ make_image() {
     printf '{"imageLayoutVersion":"1.0.0"}\n' >"$WORK/image/oci-layout"
     pack "$WORK/image" blobs index.json manifest.json oci-layout >"$OUT/$name.tar"
     {
-        crates "$ARCH" && bundled_libraries "$ARCH"
+        crates "$ARCH"
+        bundled_libraries "$ARCH"
         # shellcheck disable=SC1091,SC2086  # this system's file; one word for each package
         dpkg-query --show --showformat \
             "library|\${Package}|\${Version}||pkg:deb/$(. /etc/os-release && echo "$ID")/\${Package}@\${Version}\n" $packages
