@@ -116,11 +116,12 @@ export function time(ms) {
 // clock writes the hour and minute of a moment.
 export const clock = (ms) => formatOf('DateTimeFormat', { timeStyle: 'short', hourCycle: 'h23' }).format(ms);
 
-// quoted writes a name as one word of a shell, with its bytes by number if they can't be shown as they are.
+// quoted writes a name as one word of a shell, with its bytes by number if they can't be shown as they are. Backslashes
+// stay outside of quotes, where fish reads them as other shells do.
 export function quoted(name) {
   const text = shown(name);
   if (/^[\w@%+=:,./][\w@%+=:,./-]*$/.test(text)) return text;
-  if (keyOf(encodeURIComponent(text)) === keyOf(name)) return `'${text.replaceAll("'", "'\\''")}'`;
+  if (keyOf(encodeURIComponent(text)) === keyOf(name)) return `'${text.replace(/['\\]/g, "'\\$&'")}'`;
   return `$'${nameIn(keyOf(name)).replaceAll('%', '\\x')}'`;
 }
 
@@ -185,6 +186,13 @@ export function copy(text) {
 // code shows text as it is, with a button that copies it.
 export const code = (text) => h('div.code', h('pre', { tabindex: 0 }, text),
   tool('copy', t('copy'), () => copy(text)));
+
+// undoing shows `kvorum undo` for a prefix, below some words. A shell would cut the prefix at a NUL byte, and so widen it.
+export function undoing(words, prefix, options) {
+  const [key, word] = [keyOf(prefix), quoted(prefix)];
+  if (key.includes('\0')) return h('p', t('nul'));
+  return [h('p', words), code(`kvorum undo ${key[0] === '-' ? `${options} -- ${word}` : `${word} ${options}`}`)];
+}
 
 // toast says for some seconds what has happened; `bad` ones stay longer.
 export function toast(words, kind = 'quiet') {

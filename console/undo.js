@@ -2,7 +2,7 @@
 // them. Each key is written back only if it is still as it was at the later moment, so nobody's newer work is lost.
 
 import { call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
-import { badge, button, code, count, empty, field, form, h, link, panel, quoted, sure, table, time, toast, update } from './dom.js';
+import { badge, button, code, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
 import { bytesAt, compare } from './value.js';
 import { add, explain, t } from './words.js';
 
@@ -32,7 +32,7 @@ add('undo.', {
   between: ['From {from} to {to}', '从{from} 到{to}'],
   same: ['No keys differ between these moments.', '这两个时刻之间没有键不同。'],
   part: ['Only keys that you may read are compared.', '仅对比您有权读取的键。'],
-  many: ['Too much has changed to show all of it here. Choose a longer prefix or a shorter time, or use the command below.', '变更太多，无法全部显示。请缩小前缀或时间范围，或使用下面的命令。'],
+  many: ['Too much has changed to show all of it here. Choose a longer prefix or a shorter time.', '变更太多，无法全部显示。请缩小前缀或时间范围。'],
   back: ['already undone', '已撤销'],
   later: ['changed again since, and left alone', '之后又被修改，保持不变'],
   newer: ['created since, and left alone', '之后新建，保持不变'],
@@ -220,12 +220,12 @@ async function showComparison(box, asked, signal, again) {
   const open = rows.filter(({ state }) => !state);
   // Nobody is to delete a prefix by asking for a time before there was one.
   const isEarly = wanted < oldest;
-  const command = `kvorum undo ${quoted(asked.prefix)} --since ${from} --until ${to}${asked.exact ? ' --exact' : ''}`;
+  const options = `--since ${from} --until ${to}${asked.exact ? ' --exact' : ''}`;
   const [way, list] = [h('div'), h('ul.differences')];
   const onclick = () => undo(open, first).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
   const offer = () => update(way, !isEarly && (open.length > 0 || !isWhole) && (session.writing && isWhole
     ? h('p', button(counted('undo.do', open.length), { class: 'main', onclick }))
-    : [t(session.mayWrite && isWhole ? 'undo.off' : 'undo.run'), code(command)]));
+    : undoing(t(session.mayWrite && isWhole ? 'undo.off' : 'undo.run'), asked.prefix, options)));
   const more = button(t('more'), { onclick: () => {
     list.append(...rows.slice(list.children.length, list.children.length + 5 * ROWS).map(differenceItem));
     more.hidden = list.children.length === rows.length;

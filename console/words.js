@@ -113,6 +113,7 @@ add('', {
   more: ['Show more', '显示更多'],
   key: ['Key', '键'],
   prefix: ['Key prefix', '键前缀'],
+  nul: ['There is no command for a prefix with a NUL byte.', '前缀含 NUL 字节，无法给出命令。'],
   value: ['Value', '值'],
   name: ['Name', '名称'],
   lease: ['Lease', '租约'],

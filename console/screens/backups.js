@@ -2,7 +2,7 @@
 // Trouble is what it is for `kvorum backup status`.
 
 import { get, nameOf, poll } from '../api.js';
-import { badge, code, count, field, h, head, icon, input, panel, quoted, s, span, time, update } from '../dom.js';
+import { badge, code, count, field, h, head, icon, input, panel, quoted, s, span, time, undoing, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
 
 const PAUSE = 10_000;
@@ -52,8 +52,8 @@ function commands({ target, cluster_id: cluster }, ms, prefix, now) {
   const next = ' \\\n  ';
   const archive = `${quoted(nameOf(target))}${next}--cluster ${cluster} `;
   const at = `'${localOf(ms).replace('.000', '')}${zoneOf(ms)}'`;
-  return [`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`,
-    `kvorum undo ${quoted(nameOf(prefix || 'PREFIX'))} ${now - ms < DAY ? '' : `--archive ${archive}`}--since ${at}`];
+  return [h('p', t('backups.whole')), code(`kvorum restore --from ${archive}--at ${at}${next}--data-dir /var/lib/kvorum`),
+    undoing(t('backups.part'), nameOf(prefix || 'PREFIX'), `${now - ms < DAY ? '' : `--archive ${archive}`}--since ${at}`)];
 }
 
 export function show(place, { root, title, signal }) {
@@ -88,10 +88,9 @@ export function show(place, { root, title, signal }) {
       h('p', t('backups.gap', { from: time(windows[at].to.time_ms), to: time(from.time_ms) }))));
     // A date that is being typed stays as it is.
     if (document.activeElement !== when) when.value = localOf(chosen).slice(0, 19);
-    const [whole, part] = commands(status, Math.min(chosen, status.written), prefix.value, now);
     const isLater = localOf(status.written).slice(0, 19) < localOf(chosen).slice(0, 19);
     update(ready, isLater && h('p', badge('quiet', t('backups.quiet', { time: time(status.written) }))),
-      h('p', t('backups.whole')), code(whole), h('p', t('backups.part')), code(part));
+      commands(status, Math.min(chosen, status.written), prefix.value, now));
   }
 
   function pick(ms) {

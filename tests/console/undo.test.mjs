@@ -1,10 +1,11 @@
 // Deletions that are found without their names, two moments side by side, and the button that undoes what happened between.
 
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { after, test } from 'node:test';
 
 import { PHONE, allowWriting, closeBrowser, faults, fill, go, misses, press, sees, textOf, visit } from './browser.mjs';
-import { Cluster, until } from './cluster.mjs';
+import { BINARY, Cluster, until } from './cluster.mjs';
 
 const cluster = await Cluster.start('undo', { size: 1, flags: ['--console', 'full'] });
 
@@ -105,3 +106,24 @@ test('more keys than a page holds are left to the command', async () => {
     assert.equal(await page.evaluate(() => document.scrollingElement.scrollWidth), PHONE.width);
   });
 });
+
+test('the command that is shown names exactly the prefix, or there is none', () => visit(cluster, '#/history', async (page) => {
+  for (const [key, word] of [['-dash', / -- '-dash'$/], ["a\\b'c", /^kvorum undo 'a'\\\\'b'\\''c' --/]]) {
+    await cluster.put(key, 'old');
+    const from = await revision();
+    await remove(key);
+    await go(page, `#/history?prefix=${encodeURIComponent(key)}&from=${from}`);
+    await sees(page, `--since ${from} `);
+    const command = await textOf(page, '.code pre');
+    assert.match(command, word);
+    execFileSync('sh', ['-c', command.replace('kvorum undo', `"$0" undo --yes --endpoints ${cluster.endpoints}`), BINARY],
+      { stdio: 'pipe', env: { HOME: cluster.folder } });
+    assert.equal(await cluster.get(key), 'old');
+  }
+  await cluster.put('\0zero', 'old');
+  const from = await revision();
+  await remove('\0zero');
+  await go(page, `#/history?prefix=%00&from=${from}`);
+  await sees(page, 'There is no command for a prefix with a NUL byte.');
+  assert.doesNotMatch(await textOf(page), /kvorum undo/);
+}));
