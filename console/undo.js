@@ -1,5 +1,5 @@
 // The past of many keys: recent deletions, and two moments side by side with the button that undoes what happened between
-// them. Each key is written back only if it is still as it was at the later moment, so nobody's newer work is lost.
+// them. Each key is written back only if it is still as it was at the later moment.
 
 import { call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
 import { badge, button, code, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
@@ -18,7 +18,7 @@ add('undo.', {
   review: ['Review and undo', '查看并撤销'],
   none: ['No deleted keys', '没有已删除的键'],
   yours: ['No deleted keys that you may read', '没有您有权读取的已删除键'],
-  why: ['Deleted keys appear here for as long as their history is kept. This command shows the history of one key:', '已删除的键在历史保留期间会显示在这里。此命令可查看单个键的历史：'],
+  why: ['Deletions are listed while their history is kept. To find keys whose lease has ended, compare two moments.', '删除记录在历史保留期间列出。要查找租约已结束的键，请对比两个时刻。'],
   far: ['Searched back to revision {revision}.', '已查找至修订号 {revision}。'],
   moments: ['Compare two moments', '对比两个时刻'],
   from: ['From', '从'],
@@ -36,10 +36,12 @@ add('undo.', {
   back: ['already undone', '已撤销'],
   later: ['changed again since, and left alone', '之后又被修改，保持不变'],
   newer: ['created since, and left alone', '之后新建，保持不变'],
+  ended: ['its lease has ended, so it is left alone', '租约已结束，保持不变'],
+  unleased: ['Also bring back keys whose lease has ended', '同时恢复租约已结束的键'],
   exact: ['Also undo keys that were created in between', '同时撤销期间新建的键'],
   do: ['Undo {count} {n|change|changes}', '撤销 {count} 项变更'],
   verb: ['Undo', '撤销'],
-  sure: ['The keys go back to how they were at {moment}. Any key that somebody changes in the meantime is left alone.', '这些键将恢复到{moment}时的状态。期间被他人修改的键保持不变。'],
+  sure: ['All changes between {from} and {to} are reverted, whoever made them. Only later writes are kept.', '{from}与{to}之间的所有变更都将撤销，无论由谁写入。仅保留此后的写入。'],
   deletes: [' Keys that did not exist then are deleted: {n}.', '{n} 个当时不存在的键将被删除。'],
   done: ['{count} {n|change was|changes were} undone.', '已撤销 {count} 项变更。'],
   left: [' Left alone because somebody has changed them: {n}.', '{n} 个键已被他人修改，保持不变。'],
@@ -68,12 +70,17 @@ async function* pages(query, before, signal) {
   }
 }
 
+// hasEnded gives whether an item had a lease that has ended. `known` keeps the answers.
+async function hasEnded(item, known, signal) {
+  return item?.lease && (await (known[item.lease] ??= get(`/v1/leases/${item.lease}`, { signal }))).error?.code === 'lease_not_found';
+}
+
 // Deletions.
 
 function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys }) {
   const shared = keyOf(nameOf({ key, key_base64: base64 }));
   const prefix = nameIn(n > 1 && shared.includes('/') ? shared.slice(0, shared.lastIndexOf('/') + 1) : shared);
-  const names = keys.map((one) => shown(nameOf(one))).join(', ') + (n > keys.length ? ', …' : '');
+  const names = keys.slice(0, 3).map((one) => shown(nameOf(one))).join(', ') + (n > 3 ? ', …' : '');
   return { key: revision, cells: [
     [ms && time(ms), h('small', t('revision', { revision }))],
     [h('strong', shown(prefix)), n > 1 && [prefix && ' · ', counted('undo.keys', n), h('small', names)]],
@@ -83,14 +90,19 @@ function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base
 
 async function showDeletions(box, signal, found = [], before = 0) {
   const enough = found.length + ROWS;
-  for await (const page of pages(`only=delete&names=3&limit=${ROWS}`, before, signal)) {
-    found.push(...page.changes);
+  for await (const page of pages(`only=delete&limit=${ROWS}`, before, signal)) {
+    // Expired keys and the locks of past sessions would crowd out the rest.
+    const [asked, known] = [[], {}];
+    const named = page.changes.flatMap(({ revision, keys }) => keys.map((key) => ({ ...key, revision: revision - 1, keys_only: true })));
+    for await (const [, [read]] of inParts(named, (one) => [{ get: one }], { reads: true, signal })) asked.push(hasEnded(read.get.items[0], known, signal));
+    const ended = await Promise.all(asked);
+    found.push(...page.changes.filter(({ keys, count: n }) => ended.splice(0, keys.length).filter(Boolean).length < n));
     before = page.next;
     if (found.length >= enough) break;
   }
   const more = () => told(box, signal, showDeletions(box, signal, [...found], before));
   const columns = [[t('undo.when'), 'whole'], [t('place.keys'), 'name'], [t('undo.verb'), 'whole']];
-  update(box, found.length || before ? panel(t('undo.lately'),
+  update(box, found.length || before ? panel(t('undo.lately'), h('p', t('undo.why')),
     table(t('undo.lately'), columns, found.map(deletionRow)),
     before && h('p.actions', h('small', t('undo.far', { revision: before })), button(t('more'), { onclick: more })))
     : empty(t((await readable(signal)) ? 'undo.yours' : 'undo.none'), t('undo.why'), code('kvorum history KEY')));
@@ -126,7 +138,8 @@ async function momentOf(revision, signal) {
 // Comparisons.
 
 const valueOf = (item) => item?.value ?? item?.value_base64 ?? '';
-const isSame = (one, other) => !one === !other && one?.value === other?.value && one?.value_base64 === other?.value_base64;
+// A lease that has ended can't come back, so it makes no difference.
+const isSame = (old, other, isEnded) => !old === !other && ['value', 'value_base64', !isEnded && 'lease'].every((part) => old?.[part] === other?.[part]);
 
 // inParts sends the operations of items in transactions, smaller ones if the cluster takes only less, and gives each item
 // with its results.
@@ -145,10 +158,10 @@ async function* inParts(items, operationsOf, options) {
   }
 }
 
-// differences gives `{ rows, isWhole }`, with rows `{ name, key, old, then, state }`: each key at both revisions, and why
+// differences gives `{ rows, isWhole }`, with rows `{ name, key, old, then, isEnded, state }`: each key at both revisions, and why
 // it is not to be undone, if so. The rules are those of `kvorum undo`.
-async function differences({ prefix, exact }, from, to, signal) {
-  const [keys, rows] = [new Map(), []];
+async function differences({ prefix, exact, unleased }, from, to, signal) {
+  const [keys, rows, known] = [new Map(), [], {}];
   let [isWhole, isCut, bytes] = [false, false, 0];
   for await (const page of pages(`prefix=${prefix}&after=${from}&limit=${KEYS}&names=${KEYS}`, to + 1, signal)) {
     for (const change of page.changes) {
@@ -162,30 +175,26 @@ async function differences({ prefix, exact }, from, to, signal) {
   const reads = ({ key }) => [from, to, undefined].map((revision) => ({ get: { ...key, revision } }));
   for await (const [row, results] of inParts(named, reads, { reads: true, signal })) {
     const [old, then, now] = results.map((result) => result.get.items[0]);
-    if (isSame(old, then)) continue;
+    const isEnded = await hasEnded(old, known, signal);
+    if (isSame(old, then, isEnded)) continue;
     bytes += valueOf(old).length + valueOf(then).length;
     if (bytes > BYTES) return { rows, isWhole: false };
-    const state = isSame(old, now) ? 'back' : now?.mod_revision !== then?.mod_revision ? 'later'
-      : !exact && then?.create_revision > from && 'newer';
-    rows.push({ ...row, old, then, state });
+    const state = isSame(old, now, isEnded) ? 'back' : now?.mod_revision !== then?.mod_revision ? 'later'
+      : !exact && then?.create_revision > from ? 'newer' : isEnded && !unleased && 'ended';
+    rows.push({ ...row, old, then, isEnded, state });
   }
   return { rows, isWhole };
 }
 
 // undo asks, and writes the keys back. It gives whether anything may have changed.
-async function undo(rows, moment) {
-  const living = new Set();
-  for (const lease of new Set(rows.map(({ old }) => old?.lease).filter(Boolean))) {
-    const asked = await get(`/v1/leases/${lease}`);
-    if (asked.error?.code !== 'lease_not_found' && (await must(asked))) living.add(lease);
-  }
+async function undo(rows, moments) {
   const deletes = rows.filter(({ old }) => !old).length;
-  const bare = rows.filter(({ old }) => old?.lease && !living.has(old.lease)).length;
-  const why = [t('undo.sure', { moment }), deletes > 0 && t('undo.deletes', { n: deletes }), bare > 0 && t('undo.bare', { n: bare })];
+  const bare = rows.filter(({ isEnded }) => isEnded).length;
+  const why = [t('undo.sure', moments), deletes > 0 && t('undo.deletes', { n: deletes }), bare > 0 && t('undo.bare', { n: bare })];
   if (!(await sure(counted('undo.do', rows.length), why, t('undo.verb')))) return false;
-  const guarded = ({ key, old, then }) => {
+  const guarded = ({ key, old, then, isEnded }) => {
     // The id of a lease may be more than a double holds.
-    const lease = living.has(old?.lease) ? JSON.rawJSON?.(old.lease) ?? old.lease : undefined;
+    const lease = old?.lease && !isEnded ? JSON.rawJSON?.(old.lease) ?? old.lease : undefined;
     return [{ txn: {
       compare: [{ ...key, target: 'mod_revision', relation: '=', number: then?.mod_revision ?? 0 }],
       then: [old ? { put: { ...key, value: old.value, value_base64: old.value_base64, lease } } : { delete: key }],
@@ -222,7 +231,7 @@ async function showComparison(box, asked, signal, again) {
   const isEarly = wanted < oldest;
   const options = `--since ${from} --until ${to}${asked.exact ? ' --exact' : ''}`;
   const [way, list] = [h('div'), h('ul.differences')];
-  const onclick = () => undo(open, first).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
+  const onclick = () => undo(open, { from: first, to: last }).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
   const offer = () => update(way, !isEarly && (open.length > 0 || !isWhole) && (session.writing && isWhole
     ? h('p', button(counted('undo.do', open.length), { class: 'main', onclick }))
     : undoing(t(session.mayWrite && isWhole ? 'undo.off' : 'undo.run'), asked.prefix, options)));
@@ -244,7 +253,7 @@ const told = (box, signal, work) => work.catch((error) => signal.aborted || box.
 // overview gives the comparison that the address names, or else recent deletions, below the form that asks for one.
 // `again` has it made anew.
 export function overview({ query, prefix = '' }, signal, again) {
-  const asked = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '', exact: query.has('exact') };
+  const asked = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '', exact: query.has('exact'), unleased: query.has('unleased') };
   const box = h('div', h('p.panel', t('loading')));
   told(box, signal, asked.from ? showComparison(box, asked, signal, again) : showDeletions(box, signal));
   const go = ({ start, ...given }) => {
@@ -256,7 +265,7 @@ export function overview({ query, prefix = '' }, signal, again) {
     field(t('prefix'), { name: 'start', value: shown(prefix), placeholder: t('all') }),
     field(t('undo.from'), { name: 'from', value: asked.from || '10m ago', required: true }),
     field(t('undo.to'), { name: 'to', value: asked.to, placeholder: t('undo.now') }),
-    h('label.exact', h('input', { type: 'checkbox', name: 'exact', checked: asked.exact }), ' ', t('undo.exact')),
+    ['exact', 'unleased'].map((name) => h('label.exact', h('input', { type: 'checkbox', name, checked: asked[name] }), ' ', t(`undo.${name}`))),
   ], ''), h('small', t('undo.forms'), ['10m ago', '09:30', '2026-02-11 09:30'].map((one, at) => [at ? ', ' : ' ', h('code.whole', one)]))));
   return [moments, box];
 }

@@ -12,6 +12,9 @@ const cluster = await Cluster.start('undo', { size: 1, flags: ['--console', 'ful
 after(closeBrowser);
 after(() => cluster.stop());
 
+// A browser says this of a lease that has ended.
+const expects = /status of 404.*leases/;
+
 const revision = async () => (await cluster.must('GET', '/v1/status')).data.revision;
 const remove = (prefix) => cluster.must('POST', '/v1/txn', { then: [{ delete: { prefix } }] });
 const putMany = (prefix, length) => cluster.must('POST', '/v1/batch',
@@ -61,20 +64,56 @@ test('two moments are compared, and undone with the leases that still live', asy
     await fill(page, '[name=start]', 'app/');
     await fill(page, '[name=from]', `${from}`);
     await press(page, 'Compare');
-    await sees(page, 'Undo 2 changes', 'created since, and left alone');
+    await sees(page, 'Undo 1 change', 'created since, and left alone', 'its lease has ended, so it is left alone');
+    await page.locator('[name=unleased]').click();
     await page.locator('[name=exact]').click();
     await press(page, 'Compare');
     await sees(page, 'Undo 3 changes');
     assert.match(await textOf(page, '.differences'), /^changed\sapp\/changed\s+created\sapp\/created\s+deleted\sapp\/expired\s*$/);
     await press(page, 'Undo 3 changes');
-    await sees(page, 'did not exist then are deleted: 1', 'never expire: 1');
+    await sees(page, 'are reverted, whoever made them. Only later writes are kept.', 'did not exist then are deleted: 1', 'never expire: 1');
     await press(page, 'Undo');
     await sees(page, '3 changes were undone.', 'No keys differ');
-  }, { expects: /status of 404/ });
+  }, { expects });
   const { items } = (await cluster.must('GET', '/v1/kv?prefix=app/')).data;
   assert.deepEqual(items.map(({ key, value, lease }) => [key, value, lease]),
     [['app/changed', 'old', lives], ['app/expired', 'old', undefined], ['app/same', 'old', undefined]]);
   assert.equal(await cluster.get('other'), 'new');
+});
+
+test('a change of the lease alone is undone, unless the old lease has ended', async () => {
+  const [lives, ends] = [await cluster.lease(300), await cluster.lease(300)];
+  const leases = { bare: [null, lives], ended: [ends, null], freed: [lives, null] };
+  const write = (at) => Promise.all(Object.entries(leases).map(([key, both]) => cluster.put(`moved/${key}`, 'same', both[at] ? `?lease=${both[at]}` : '')));
+  await write(0);
+  const from = await revision();
+  await write(1);
+  await cluster.must('DELETE', `/v1/leases/${ends}`);
+  await visit(cluster, `#/history?prefix=moved/&from=${from}&unleased`, async (page) => {
+    await allowWriting(page);
+    await press(page, 'Undo 2 changes');
+    await press(page, 'Undo');
+    await sees(page, '2 changes were undone.', 'No keys differ');
+  }, { expects });
+  assert.deepEqual((await cluster.must('GET', '/v1/kv?prefix=moved/')).data.items.map(({ lease }) => lease), [undefined, undefined, lives]);
+});
+
+test('keys whose lease has ended do not crowd out other deletions', async () => {
+  const [lives, ends] = [await cluster.lease(300), await cluster.lease(300)];
+  await cluster.put('leased', 'x', `?lease=${lives}`);
+  await remove('leased');
+  await cluster.put('mixed/plain', 'x');
+  await cluster.put('mixed/leased', 'x', `?lease=${ends}`);
+  await remove('mixed/');
+  for (let at = 0; at < 25; at += 1) {
+    await cluster.put('lock', '', `?lease=${ends}`);
+    await remove('lock');
+  }
+  await cluster.must('DELETE', `/v1/leases/${ends}`);
+  await visit(cluster, '#/history', async (page) => {
+    await sees(page, 'Recently deleted');
+    assert.deepEqual(await page.$$eval('td strong', (all) => all.slice(0, 2).map(({ innerText }) => innerText)), ['mixed/', 'leased']);
+  }, { expects });
 });
 
 test('a time names its revision, and one before the history is compared but not undone', async () => {
@@ -104,7 +143,7 @@ test('more keys than a page holds are left to the command', async () => {
     assert.doesNotMatch(await textOf(page), /Undo \d/);
     await page.setViewport({ width: PHONE.width, height: PHONE.height });
     assert.equal(await page.evaluate(() => document.scrollingElement.scrollWidth), PHONE.width);
-  });
+  }, { expects });
 });
 
 test('the command that is shown names exactly the prefix, or there is none', () => visit(cluster, '#/history', async (page) => {
@@ -126,4 +165,4 @@ test('the command that is shown names exactly the prefix, or there is none', () 
   await go(page, `#/history?prefix=%00&from=${from}`);
   await sees(page, 'There is no command for a prefix with a NUL byte.');
   assert.doesNotMatch(await textOf(page), /kvorum undo/);
-}));
+}, { expects }));
