@@ -79,14 +79,14 @@ function read(text) {
   return JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 }
 
-// reach sends a request to the node that is called. If that is down, or cut off from the others, one of these is called
-// from now on.
+// reach sends a request to the node that is called. If that is down, cut off, or too old for the request, another is
+// called from now on.
 async function reach(method, path, { at, signal, wait = WAIT, body, headers, as }, isRepeatable) {
   const others = session.roams === false ? [] : session.others.map(({ origin }) => origin);
   // Another call may turn to another node meanwhile.
   const first = session.at;
   const ways = new Set(at ? [at] : isRepeatable ? [first, session.home, ...others] : [first]);
-  let refused = null;
+  let [refused, older] = [];
   for (const way of ways) {
     const { token } = session;
     // A stream lives for as long as somebody reads it.
@@ -100,12 +100,17 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
         refused ??= { response, token };
         continue;
       }
+      if (!response.ok && /"message":"(no such path|unknown query parameter)/.test(await response.clone().text())) {
+        older = { code: 'older' };
+        continue;
+      }
       if (!at && (way !== first || session.isLost)) alter('node', { at: way, isLost: false });
       return { response, token };
     } catch {
       if (signal?.aborted) return { code: 'canceled' };
     }
   }
+  refused ??= older;
   if (!at && session.isLost !== !refused) alter('node', { isLost: !refused });
   return refused ?? { code: isRepeatable ? 'unreachable' : 'lost' };
 }

@@ -128,6 +128,7 @@ add('archive.', {
 });
 add('error.', {
   unreachable: ['No node is responding', '没有节点响应'],
+  older: ['The node runs an older release that cannot do this. Finish the upgrade.', '节点版本较旧，不支持此功能。请完成升级。'],
   read_only: ['Writing is off', '写入已关闭'],
   lost: ['No answer came, and the change may have been made: check first', '未收到响应，变更可能已生效，请先确认'],
   unauthenticated: ['Log in first', '请先登录'],

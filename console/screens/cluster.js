@@ -31,6 +31,7 @@ add('chart.', {
   soon: ['The first figures arrive within a few seconds.', '首批数据将在几秒内出现。'],
   missing: ['No figures from {n|node|nodes} {ids}', '缺少节点 {ids} 的数据'],
   unready: ['No node was ready', '没有节点就绪'],
+  some: ['{n|Node|Nodes} {ids} {n|was|were} not ready', '节点 {ids} 未就绪'],
   slowest: ['slowest node', '最慢的节点'],
   writes: ['Writes per second', '每秒写入'],
   write: ['Write latency', '写入延迟'],
@@ -201,15 +202,19 @@ function cellsOf(member, isLost) {
 
 const CHARTS = { writes: count, write: took, reads: count, log_sync: took };
 
-// gapsOf finds the times in which members were missing or none was ready: `{ level, words, from, to }`.
-function gapsOf({ steps, step_ms: length }, members) {
+// gapsOf finds the times in which members were missing or none was ready: `{ level, words, from, to }`. A node that
+// is new or keeps no figures is not missing, and a minority does not speak for all.
+export function gapsOf({ steps, step_ms: length }, members) {
   const gaps = [];
   const byTime = new Map(steps.map((step) => [step.time_ms, step]));
+  const firsts = members.map(({ id, status }) => steps.find(({ nodes }) => nodes.includes(id))?.time_ms ?? (status ? Infinity : 0));
+  const named = (key, ids) => ids.length && t(key, { n: ids.length, ids: ids.join(', ') });
   for (let to = steps[0].time_ms; to <= steps.at(-1).time_ms; to += length) {
     const { nodes = [], ready } = byTime.get(to) ?? {};
-    const ids = members.map(({ id }) => id).filter((id) => !nodes.includes(id));
-    const isDown = ready?.length === 0;
-    const words = [isDown && t('chart.unready'), ids.length && t('chart.missing', { n: ids.length, ids: ids.join(', ') })]
+    const ids = members.map(({ id }) => id).filter((id, at) => firsts[at] < to && !nodes.includes(id));
+    const { up, need } = votesOf(members.map(({ id, role }) => ({ role, status: nodes.includes(id) })));
+    const isDown = ready?.length === 0 && up >= need;
+    const words = [isDown ? t('chart.unready') : !ready?.length && named('chart.some', nodes), named('chart.missing', ids)]
       .filter(Boolean).join(' · ');
     const last = gaps.at(-1);
     if (last?.words === words && last.to === to - length) last.to = to;

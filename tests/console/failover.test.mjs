@@ -59,6 +59,34 @@ test('the page works on when the node that has served it is killed, and comes ba
   await misses(page, 'Node 1 is not available');
 }, { expects }));
 
+test('a node of an older release is passed over, and named as such if all are', () => visit(cluster, '#/keys', async (page) => {
+  await isReady(page);
+  // Nodes answer as older ones do when they are asked for something that they do not know.
+  const ask = (older, path) => page.evaluate(async (origins, unknown) => {
+    const [{ get }, { fetch: real }] = [await import('/console/api.js'), window];
+    window.fetch = (url, given) => real(origins.includes(new URL(url).origin) ? url.replace('/v1/status?', unknown) : url, given);
+    const { data, error } = await get('/v1/status?');
+    window.fetch = real;
+    return data?.node_id ?? error.message;
+  }, older.map((id) => cluster.origin(id)), path);
+  assert.equal(await ask([1, 2], '/v1/newer'), 3);
+  assert.equal(await ask([1, 3], '/v1/status?newer=1'), 2);
+  assert.match(await ask([1, 2, 3], '/v1/newer'), /^The node runs an older release/);
+}, { expects: /net::ERR_|status of (40[04]|50[34])/ }));
+
+test('the last hour lists only what is known', () => visit(cluster, '#/keys', async (page) => {
+  // A step is the nodes with figures and those that were ready, by their digits.
+  const listed = (down, ...given) => page.evaluate(async (dead, pairs) => {
+    const steps = pairs.map(([nodes, ready], at) => ({ time_ms: at + 1, nodes: [...nodes].map(Number), ready: [...ready].map(Number) }));
+    const members = [1, 2, 3].map((id) => ({ id, role: 'voter', status: dead.includes(id) ? null : {} }));
+    return (await import('/console/screens/cluster.js')).gapsOf({ steps, step_ms: 1 }, members).map(({ level, words, to }) => `${to} ${level} ${words}`);
+  }, down, given);
+  assert.deepEqual(await listed([], ['1', '1'], ['12', '12']), [], 'node 2 is new, and node 3 keeps no figures');
+  assert.deepEqual(await listed([3], ['12', '12']), ['1 warn No figures from node 3']);
+  assert.deepEqual(await listed([3], ['12', '12'], ['123', '123'], ['12', '12']), ['3 warn No figures from node 3']);
+  assert.deepEqual(await listed([], ['123', ''], ['1', '']), ['1 bad No node was ready', '2 warn Node 1 was not ready · No figures from nodes 2, 3']);
+}, { expects }));
+
 test('a cluster without a majority is told with the way out, and so is one without any node', () => visit(cluster, '', async (page) => {
   await sees(page, 'The cluster is healthy');
   await isReady(page);
