@@ -92,8 +92,9 @@ impl RecapQuery {
             }
             meter.count(stored.len())?;
             (at, seen) = (main, seen + 1);
-            let is_wanted = (kind == ChangeKind::Delete || !self.deletions) && key.starts_with(&self.prefix);
-            if is_wanted && is_told(&key) {
+            // Rights come first, or the time that a page takes would tell which hidden keys have the prefix.
+            let is_wanted = is_told(&key) && (kind == ChangeKind::Delete || !self.deletions);
+            if is_wanted && key.starts_with(&self.prefix) {
                 if page.items.last().is_none_or(|last| last.revision != main) {
                     bytes += key.len();
                     page.items.push(ChangedKeys {

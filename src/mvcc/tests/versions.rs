@@ -120,3 +120,28 @@ fn a_long_story_is_ended_by_its_meter() {
     let meter = Meter::of(Extent { keys: 5, bytes: u64::MAX });
     assert!(matches!(store.versions(&query(b"k", 99), &meter), Err(ReadError::Stopped)));
 }
+
+#[test]
+fn a_recap_asks_for_the_same_rights_whatever_its_prefix() {
+    let (_dir, store) = fresh();
+    put(&store, "hidden/a", "v");
+    put(&store, "other", "v");
+    for prefix in ["hidden/", "absent/"] {
+        let query = RecapQuery {
+            prefix: prefix.into(),
+            after: 0,
+            before: None,
+            deletions: false,
+            limit: 9,
+            names: 9,
+            max_bytes: 99,
+        };
+        let asked = std::cell::RefCell::new(Vec::new());
+        let is_told = |key: &Bytes| {
+            asked.borrow_mut().push(key.clone());
+            false
+        };
+        assert!(query.read(&store, is_told, &Meter::unlimited()).unwrap().items.is_empty());
+        assert_eq!(asked.into_inner(), ["other", "hidden/a"]);
+    }
+}
