@@ -107,7 +107,7 @@ function notice() {
   const id = at === home ? node : others.find(({ origin }) => origin === at)?.id;
   update(part('notice'), isLost ? badge('bad', t('node.lost', { id: node }), ways)
     : [at !== home && badge('warn', t('node.away', { home: node, id })),
-      isStale && now.name !== 'cluster' && badge('bad', t(id ? 'node.stale' : 'node.alone', { id }))]);
+      isStale && now.name !== 'cluster' && badge('bad', t('node.stale', { node: t(id ? 'node.here' : 'node.this', { id }) }))]);
 }
 
 function frame() {

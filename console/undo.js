@@ -2,13 +2,13 @@
 // them. Each key is written back only if it is still as it was at the later moment.
 
 import { call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
-import { badge, button, code, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
+import { badge, button, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
 import { bytesAt, compare } from './value.js';
 import { add, explain, t } from './words.js';
 
 // A comparison holds up to KEYS keys and BYTES of values, and `kvorum undo` any number. ROWS are shown at a time.
 const [KEYS, BYTES, ROWS] = [1_000, 2 ** 25, 20];
-// PAGES of changes are looked through at a time. A transaction has up to PART keys, and about PART_BYTES.
+// PAGES of changes are read at a time. A transaction has up to PART keys, and about PART_BYTES.
 const [PAGES, PART, PART_BYTES] = [20, 40, 2 ** 21];
 
 add('undo.', {
@@ -75,8 +75,6 @@ async function hasEnded(item, known, signal) {
   return item?.lease && (await (known[item.lease] ??= get(`/v1/leases/${item.lease}`, { signal }))).error?.code === 'lease_not_found';
 }
 
-// Deletions.
-
 function deletionRow({ revision, time_ms: ms, count: n, prefix: key, prefix_base64: base64, keys }) {
   const shared = keyOf(nameOf({ key, key_base64: base64 }));
   const prefix = nameIn(n > 1 && shared.includes('/') ? shared.slice(0, shared.lastIndexOf('/') + 1) : shared);
@@ -105,10 +103,8 @@ async function showDeletions(box, signal, found = [], before = 0) {
   update(box, found.length || before ? panel(t('undo.lately'), h('p', t('undo.why')),
     table(t('undo.lately'), columns, found.map(deletionRow)),
     before && h('p.actions', h('small', t('undo.far', { revision: before })), button(t('more'), { onclick: more })))
-    : empty(t((await readable(signal)) ? 'undo.yours' : 'undo.none'), t('undo.why'), code('kvorum history KEY')));
+    : empty(t((await readable(signal)) ? 'undo.yours' : 'undo.none'), t('undo.why')));
 }
-
-// Moments.
 
 // timeIn reads `10m ago`, `09:30` of today, or a date with its time.
 function timeIn(text) {
@@ -134,8 +130,6 @@ async function momentOf(revision, signal) {
   const { data } = await get(`/v1/moments?revision=${revision}`, { signal });
   return t('revision', { revision }) + (data?.time_ms ? ` (${time(data.time_ms)})` : '');
 }
-
-// Comparisons.
 
 const valueOf = (item) => item?.value ?? item?.value_base64 ?? '';
 // A lease that has ended can't come back, so it makes no difference.

@@ -202,8 +202,8 @@ function cellsOf(member, isLost) {
 
 const CHARTS = { writes: count, write: took, reads: count, log_sync: took };
 
-// gapsOf finds the times in which members were missing or none was ready: `{ level, words, from, to }`. A node that
-// is new or keeps no figures is not missing, and a minority does not speak for all.
+// gapsOf finds the times in which members were missing or none was ready: `{ level, words, from, to }`.
+// A new node, or one that keeps no figures, is not missing.
 export function gapsOf({ steps, step_ms: length }, members) {
   const gaps = [];
   const byTime = new Map(steps.map((step) => [step.time_ms, step]));

@@ -13,8 +13,7 @@ add('load.', {
   title: ['Load by prefix', '各前缀的负载'],
   lead: ['Calls in the last hour, from {n} of {all} {all|node|nodes}', '过去一小时的调用（{n}/{all} 个节点）'],
   map: ['One column per minute; stronger colour means more calls', '每列一分钟，颜色越浓调用越多'],
-  none: ['No reads or writes in the last hour', '过去一小时没有读写'],
-  yours: ['No reads or writes that you may see in the last hour', '过去一小时没有您有权查看的读写'],
+  none: ['No reads or writes that you may see', '没有您有权查看的读写'],
   own: ['. You see only prefixes whose keys you may all read.', '。仅显示您有权读取其全部键的前缀。'],
   since: ['Node {id} has been counting since it started at {time}.', '节点 {id} 自 {time} 启动后开始计数。'],
   both: ['Both', '全部'],
@@ -65,7 +64,7 @@ export function show(place, { root, signal }) {
       return { key, name: shown(key) || t('load.bare'), values, total: sum(values) };
     }).filter(({ total }) => total).sort((one, other) => other.total - one.total);
     update(top, head(t('load.title'), [t('load.lead', known), known.own && t('load.own')], ['both', 'reads', 'writes'].map(choose)));
-    update(body, rows.length ? content : empty(t(known.own ? 'load.yours' : 'load.none')),
+    update(body, rows.length ? content : empty(t('load.none')),
       h('p', { key: 'young' }, known.young.map((node) => h('small', t('load.since', node), ' '))));
     map.draw(rows, known.times);
     const parts = known.times.filter((_, at) => at % PART === 0);

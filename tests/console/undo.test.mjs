@@ -23,7 +23,7 @@ const putMany = (prefix, length) => cluster.must('POST', '/v1/batch',
 test('empty screens say how to begin', () => visit(cluster, '#/keys', async (page) => {
   await sees(page, 'No keys yet', 'kvorum put greeting hello');
   await go(page, '#/history');
-  await sees(page, 'No deleted keys', 'kvorum history KEY');
+  await sees(page, 'No deleted keys');
 }));
 
 test('a deleted prefix is found and comes back, except for what others have written since', async () => {
