@@ -240,7 +240,7 @@ impl NewPasswordArgs {
                         .hint("give it with --new-password-file; `-` is standard input")
                 };
                 let first = io.terminal.ask(&format!("New password of {user}: "))?.ok_or_else(missing)?;
-                let again = io.terminal.ask("Once more: ")?.ok_or_else(missing)?;
+                let again = io.terminal.ask("Repeat the password: ")?.ok_or_else(missing)?;
                 if first != again {
                     return Err(refused("the two passwords are not the same; nothing was changed"));
                 }

@@ -181,7 +181,7 @@ async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
     match action {
         RoleAction::Add { role, client } => {
             client.client()?.role_add(&role).await?;
-            io.done(&format!("the role {role} is added"), &json!({ "role": role }))
+            io.done(&format!("added role {role}"), &json!({ "role": role }))
         }
         RoleAction::List { client } => {
             let roles = client.client()?.roles().await?;

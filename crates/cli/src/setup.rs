@@ -19,7 +19,7 @@ use crate::args::{OutputArgs, help};
 use crate::cert::{LOOPBACK, Owner, Store, cannot};
 use crate::failure::Failure;
 use crate::files::{PRIVATE, replace};
-use crate::output::{Io, counted, quoted};
+use crate::output::{Io, quoted};
 use plan::{ADMIN, Machine, Plan, Ports, parse_host, parse_machine};
 
 /// The code of its failures.
@@ -169,7 +169,7 @@ fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: O
     if let Some(Machine { name, .. }) = new.first() {
         let copies = new.iter().map(|node| format!("  scp -r {out}/{} {}:", node.name, node.url_host()));
         parts.extend([
-            format!("The folders are ready for {}. Copy each to its machine:", counted(new.len() as u64, "node")),
+            "The folders are ready. Copy each to its machine:".to_owned(),
             copies.collect::<Vec<_>>().join("\n"),
             "Start the node there, with the Debian package or without it:".to_owned(),
             format!(

@@ -153,7 +153,7 @@ async fn carry_out(action: UserAction, io: &mut Io<'_>) -> Result<(), Failure> {
             let cluster = client.client()?;
             let password = if no_password { None } else { Some(new_password.read(&name, io)?) };
             cluster.user_add(&name, password.as_deref()).await?;
-            io.done(&format!("the user {name} is added"), &json!({ "user": name }))
+            io.done(&format!("added user {name}"), &json!({ "user": name }))
         }
         UserAction::List { client } => {
             let users = client.client()?.users().await?;

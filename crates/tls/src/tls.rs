@@ -219,7 +219,7 @@ impl Tls {
         }
         if let Some(made) = taken {
             self.made.store(Arc::new(made));
-            tracing::info!(party, days = self.days_left(), "new certificate files count from now on");
+            tracing::info!(party, days = self.days_left(), "loaded new certificate files");
         }
         let Some(refusal) = refusal else {
             (looked.others, looked.is_told) = (None, false);

@@ -242,7 +242,7 @@ pub(super) fn stored(message: &str) -> Failure {
 }
 
 fn unknown(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
-    let message = format!("the cluster's past does not reach back to {}", written_time(time_ms));
+    let message = format!("the cluster's history does not go back to {}", written_time(time_ms));
     let message = match oldest {
         // Rounded up, so that the time can be asked for as it is written.
         Some((revision, time_ms)) => {

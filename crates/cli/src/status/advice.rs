@@ -85,7 +85,7 @@ fn of_majority(overview: &Overview, cluster: &str, answering: &str) -> Option<Ad
 kvorum backup create before.backup --consistency local {answering}
 # then, on the machine of that node (this changes nothing yet):
 systemctl stop kvorum
-kvorum recover --data-dir /var/lib/kvorum",
+kvorum recover --data-dir /var/lib/kvorum   # or wherever its data is",
         start(overview, "on their machines")
     );
     let words = format!("{running} {of_all} running, {needed} needed: start the others, and nothing is lost");
@@ -94,8 +94,8 @@ kvorum recover --data-dir /var/lib/kvorum",
 
 fn start(overview: &Overview, place: &str) -> String {
     let is_local = overview.nodes.iter().all(|node| node.addr.starts_with("127.0.0.1:"));
-    let or = if is_local { ", or the line that `kvorum local` has printed" } else { "" };
-    format!("systemctl start kvorum   # {place}{or}")
+    let or = if is_local { "the line that `kvorum local` has printed" } else { "however you start it" };
+    format!("systemctl start kvorum   # {place}, or {or}")
 }
 
 fn of_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
@@ -110,7 +110,7 @@ fn of_node(overview: &Overview, node: &Node, cluster: &str) -> Vec<Advice> {
             let next = overview.nodes.iter().filter_map(|node| node.id).max().unwrap_or(id).saturating_add(1);
             format!(
                 "{}
-# if it is gone for good, start an empty node with --id {next} on a new machine, then:
+# if it is gone for good, start a new one (by `kvorum setup --nodes NAME=HOST`, or empty with --id {next}), then:
 kvorum member replace {id} NEW-HOST:{port} {cluster}",
                 start(overview, "on its machine")
             )
@@ -141,7 +141,7 @@ kvorum member replace {id} NEW-HOST:{port} {cluster}",
     }
     if let Some(days) = node.certificate_days.filter(|days| *days < FEW_DAYS) {
         let steps = format!(
-            "kvorum cert --node NAME={host} --overwrite   # where the authority is
+            "kvorum cert --node NAME={host} --overwrite   # where the authority is; or `kvorum setup --renew`
 scp certs/NAME.crt certs/NAME.key {host}:/etc/kvorum/   # over the old ones; no restart is needed"
         );
         match u64::try_from(days) {

@@ -27,13 +27,9 @@ async fn changes_send_one_call_each_and_confirm_it() {
         (
             &["user", "add", "spiffe://a/b", "--no-password"],
             r#"/v3/auth/user/add {"name":"spiffe://a/b","options":{"no_password":true}}"#,
-            "the user spiffe://a/b is added\n",
+            "added user spiffe://a/b\n",
         ),
-        (
-            &["user", "add", "bob"],
-            r#"/v3/auth/user/add {"name":"bob","password":"p"}"#,
-            "the user bob is added\n",
-        ),
+        (&["user", "add", "bob"], r#"/v3/auth/user/add {"name":"bob","password":"p"}"#, "added user bob\n"),
         (
             &["user", "add", "bob", "--no-password", "--json"],
             r#"/v3/auth/user/add {"name":"bob","options":{"no_password":true}}"#,
