@@ -1,6 +1,6 @@
 // The cluster at a glance, and for each trouble the command that helps, as docs/emergency.md has it.
 
-import { call, everywhere, get, originOf, poll, session, votesOf } from '../api.js';
+import { everywhere, get, originOf, poll, session, votesOf } from '../api.js';
 import { lineChart } from '../chart.js';
 import { badge, button, code, count, h, head, icon, panel, s, size, span, table, time, took, update } from '../dom.js';
 import { add, explain, t } from '../words.js';
@@ -17,12 +17,12 @@ add('head.', {
   none: ['This node is not in a cluster yet', '此节点尚未加入集群'],
 });
 add('lead.', {
-  since: ['Node {id} has led since {time}.', '节点 {id} 自 {time} 起担任领导者。'],
   now: ['Node {id} leads.', '节点 {id} 是领导者。'],
-  none: ['Node {id} sees no leader.', '节点 {id} 未发现领导者。'],
+  none: ['There is no leader.', '没有领导者。'],
+  few: ['No majority: {up} of {all} voters {up|is|are} up, {need} are needed.', '未达多数：{all} 个投票节点中 {up} 个在线，需要 {need} 个。'],
   lost: ['As of {time}', '以下为 {time} 时的状态'],
-  votes: [' {up} of {all} {all|voter|voters} {up|responds|respond}.', '{all} 个投票节点中 {up} 个有响应。'],
-  spare: [' {n} more can fail.', '还可承受 {n} 个节点故障。'],
+  votes: [' {up} of {all} {all|voter|voters} {up|is|are} up.', '{all} 个投票节点中 {up} 个在线。'],
+  spare: [' {n} can fail without an outage.', '还可承受 {n} 个节点故障。'],
   last: ['If one more node fails, the cluster stops.', '再有一个节点故障，集群就会停止。'],
   each: [' All are needed.', '所有节点缺一不可。'],
 });
@@ -31,6 +31,7 @@ add('chart.', {
   soon: ['The first figures arrive within a few seconds.', '首批数据将在几秒内出现。'],
   missing: ['No figures from {n|node|nodes} {ids}', '缺少节点 {ids} 的数据'],
   unready: ['No node was ready', '没有节点就绪'],
+  brief: ['No node was ready at one check, as in a leader change', '某次检查时没有节点就绪（如领导者切换）'],
   some: ['{n|Node|Nodes} {ids} {n|was|were} not ready', '节点 {ids} 未就绪'],
   slowest: ['slowest node', '最慢的节点'],
   writes: ['Writes per second', '每秒写入'],
@@ -63,7 +64,7 @@ add('state.', {
 });
 add('way.', {
   more: ['If that does not help', '如果仍未解决'],
-  majority: ['Only {up} of {need} needed voters {up|responds|respond}. Start the others with their data folders, and nothing is lost.', '需要 {need} 个投票节点，仅 {up} 个有响应。请用原数据目录启动其余节点，数据不会丢失。'],
+  majority: ['Start the other nodes with their data folders, and nothing is lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
   told: ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'],
   down: ['Node {id} at {addr} is not responding. Start it.', '节点 {id}（{addr}）无响应，请启动它。'],
   lag: ['Node {id} is {lag} entries behind. If that lasts, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
@@ -94,7 +95,7 @@ function troubles({ leader_id: leader, members }, texts, rate, now) {
   const votes = votesOf(members);
   const left = members.find(({ status }) => status);
   if (leader === null && votes.up < votes.need) {
-    tell('down', 'majority', votes, START, `# a copy of what is left
+    tell('down', 'majority', {}, START, `# a copy of what is left
 kvorum backup create before.backup --consistency local --endpoints ${new URL(originOf(left)).host}
 # on that machine; this changes nothing yet\nsystemctl stop kvorum\nkvorum recover --data-dir /var/lib/kvorum`);
   } else if (leader === null) {
@@ -214,11 +215,12 @@ export function gapsOf({ steps, step_ms: length }, members) {
     const ids = members.map(({ id }) => id).filter((id, at) => firsts[at] < to && !nodes.includes(id));
     const { up, need } = votesOf(members.map(({ id, role }) => ({ role, status: nodes.includes(id) })));
     const isDown = ready?.length === 0 && up >= need;
-    const words = [isDown ? t('chart.unready') : !ready?.length && named('chart.some', nodes), named('chart.missing', ids)]
+    const lasts = isDown && [to - length, to + length].some((near) => byTime.get(near)?.ready.length === 0);
+    const words = [isDown ? t(lasts ? 'chart.unready' : 'chart.brief') : !ready?.length && named('chart.some', nodes), named('chart.missing', ids)]
       .filter(Boolean).join(' · ');
     const last = gaps.at(-1);
     if (last?.words === words && last.to === to - length) last.to = to;
-    else if (words) gaps.push({ level: isDown ? 'bad' : 'warn', words, from: to - length, to });
+    else if (words) gaps.push({ level: lasts ? 'bad' : 'warn', words, from: to - length, to });
   }
   return gaps;
 }
@@ -232,8 +234,8 @@ async function askMembers(signal) {
 
 async function askFigures(signal) {
   const options = { signal, as: 'text', headers: { Accept: 'text/plain' }, wait: 4_000 };
-  const ask = async (at) => [at, (await call('GET', '/metrics', { ...options, at })).data];
-  return new Map((await Promise.all(everywhere().map(ask))).filter(([, text]) => text));
+  const ask = async (at) => (await get('/metrics', { ...options, at })).data;
+  return (await Promise.all(everywhere().map(ask))).filter(Boolean);
 }
 
 export function show(place, { root, title, signal }) {
@@ -247,7 +249,7 @@ export function show(place, { root, title, signal }) {
   const hour = panel(t('chart.title'), gapList, h('div.charts', charts.map(({ node }) => node)));
   root.append(top, ways, list);
 
-  let [members, heard, reign, rate] = [[], 0, null, 0];
+  let [members, heard, rate] = [[], 0, 0];
 
   function drawHour(timeline) {
     const { steps, step_ms: step } = timeline;
@@ -264,16 +266,12 @@ export function show(place, { root, title, signal }) {
       h('li', badge(gap.level, gap.words, ' ', h('small', `${time(gap.from)} – ${time(gap.to)}`)))));
   }
 
-  function leadOf(leader, asked) {
+  function leadOf(id) {
     const votes = votesOf(members);
-    const told = t('lead.votes', votes);
-    if (leader === null) return t('lead.none', { id: asked }) + told;
-    // Nodes don't tell since when one leads, so only what this page has seen begin has a time.
-    const { term } = members.find(({ id }) => id === leader).status;
-    if (reign?.term !== term) reign = { term, from: reign && heard };
-    const who = reign.from ? t('lead.since', { id: leader, time: time(reign.from) }) : t('lead.now', { id: leader });
-    if (votes.up > votes.need) return who + told + t('lead.spare', { n: votes.up - votes.need });
-    return [who + told, votes.up < votes.all ? h('strong.wrong', ' ', t('lead.last')) : votes.all > 1 && t('lead.each')];
+    if (id === null) return t(votes.up < votes.need ? 'lead.few' : 'lead.none', votes);
+    const told = t('lead.now', { id }) + t('lead.votes', votes);
+    if (votes.up > votes.need) return told + t('lead.spare', { n: votes.up - votes.need });
+    return [told, votes.up < votes.all ? h('strong.wrong', ' ', t('lead.last')) : votes.all > 1 && t('lead.each')];
   }
 
   function draw(words, lead, found, isLost) {
@@ -301,8 +299,7 @@ export function show(place, { root, title, signal }) {
     }
     [members, heard] = [data.members, Date.now()];
     if (timeline.ok) drawHour(timeline.data);
-    const asked = figure(texts.get(session.at) ?? '', 'kvorum_node_id') ?? session.node;
-    const found = troubles(data, [...texts.values()], rate, heard);
-    draw(t(`head.${found[0]?.level ?? 'ok'}`, { n: found.length }), leadOf(data.leader_id, asked), found, false);
+    const found = troubles(data, texts, rate, heard);
+    draw(t(`head.${found[0]?.level ?? 'ok'}`, { n: found.length }), leadOf(data.leader_id), found, false);
   });
 }

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 
-import { allowWriting, closeBrowser, control, fill, isReady, misses, press, sees, visit } from './browser.mjs';
+import { allowWriting, closeBrowser, control, fill, isReady, misses, press, sees, textOf, visit } from './browser.mjs';
 import { Cluster } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
@@ -22,14 +22,14 @@ test('a killed leader is told, and who leads then', async () => {
   const leader = await cluster.leader();
   const [node] = others(leader);
   await visit(cluster, '', async (page) => {
-    await sees(page, 'The cluster is healthy', `Node ${leader} leads.`, '3 of 3 voters respond. 1 more can fail.');
+    await sees(page, 'The cluster is healthy', `Node ${leader} leads.`, '3 of 3 voters are up. 1 can fail without an outage.');
     await cluster.kill(leader);
     const next = await cluster.leader(leader);
-    await sees(page, 'The cluster works, with 1 warning', `Node ${next} has led since`, '2 of 3 voters respond.', 'If one more node fails',
+    await sees(page, 'The cluster works, with 1 warning', `Node ${next} leads.`, '2 of 3 voters are up.', 'If one more node fails',
       `Node ${leader} at ${cluster.addr(leader)} is not responding. Start it.`, 'systemctl start kvorum', 'no response');
     assert.match(await page.title(), /with 1 warning/);
     await cluster.restart(leader);
-    await sees(page, 'The cluster is healthy', `Node ${next} has led since`);
+    await sees(page, 'The cluster is healthy', `Node ${next} leads.`);
     await misses(page, 'no response');
   }, { node, expects });
 });
@@ -84,6 +84,8 @@ test('the last hour lists only what is known', () => visit(cluster, '#/keys', as
   assert.deepEqual(await listed([], ['1', '1'], ['12', '12']), [], 'node 2 is new, and node 3 keeps no figures');
   assert.deepEqual(await listed([3], ['12', '12']), ['1 warn No figures from node 3']);
   assert.deepEqual(await listed([3], ['12', '12'], ['123', '123'], ['12', '12']), ['3 warn No figures from node 3']);
+  assert.deepEqual(await listed([], ['123', '123'], ['123', ''], ['123', '123']), ['2 warn No node was ready at one check, as in a leader change']);
+  assert.deepEqual(await listed([], ['123', ''], ['123', '']), ['2 bad No node was ready']);
   assert.deepEqual(await listed([], ['123', ''], ['1', '']), ['1 bad No node was ready', '2 warn Node 1 was not ready · No figures from nodes 2, 3']);
 }, { expects }));
 
@@ -92,7 +94,8 @@ test('a cluster without a majority is told with the way out, and so is one witho
   await isReady(page);
   await cluster.kill(2);
   await cluster.kill(3);
-  await sees(page, 'The cluster is unavailable', 'Only 1 of 2 needed voters responds', 'If that does not help');
+  await sees(page, 'The cluster is unavailable', 'No majority: 1 of 3 voters is up, 2 are needed.', 'If that does not help');
+  assert.equal((await textOf(page)).match(/\d of \d/g).length, 1, 'the count is given once');
   await cluster.kill(1);
   await sees(page, 'No node is responding', 'As of', 'Node 1 is not responding');
   await control(page, 'link', 'Open node 2').wait();

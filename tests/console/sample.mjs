@@ -95,7 +95,7 @@ export const administer = (cluster) => cluster.administer(USERS, ROLES);
 
 // SCREENS are the places at which each screen has something to show, and words that are there then.
 export const SCREENS = {
-  cluster: ['#/cluster', 'The cluster is healthy', '1 more can fail.', 'p99', 'follower'],
+  cluster: ['#/cluster', 'The cluster is healthy', '1 can fail without an outage.', 'p99', 'follower'],
   keys: ['#/keys/config/flags', 'checkout/', 'JSON', '"banner": true'],
   history: ['#/history/config/checkout/production.yaml', 'timeout: 2s', 'timeout: 5s', 'CHF'],
   live: ['#/live', 'Live from node', 'sessions/last-cleanup'],
