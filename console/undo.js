@@ -1,7 +1,7 @@
 // The past of many keys: recent deletions, and two moments side by side with the button that undoes what happened between
 // them. Each key is written back only if it is still as it was at the later moment.
 
-import { call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
+import { alter, call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
 import { badge, button, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
 import { bytesAt, compare } from './value.js';
 import { add, explain, t } from './words.js';
@@ -46,7 +46,9 @@ add('undo.', {
   done: ['{count} {n|change was|changes were} undone.', '已撤销 {count} 项变更。'],
   left: [' Left alone because somebody has changed them: {n}.', '{n} 个键已被他人修改，保持不变。'],
   bare: [' Keys whose lease has ended come back without one, and never expire: {n}.', '{n} 个键的租约已结束，恢复后不带租约，不会过期。'],
-  off: ['To undo this, turn writing on, or run:', '若要撤销，请开启写入，或运行：'],
+  on: ['Turn writing on', '开启写入'],
+  off: [' to undo this here, or run:', ' 以在此撤销，或运行：'],
+  never: ['This console is read-only. To undo here, start the nodes with --console full. Or run:', '控制台为只读。以 --console full 启动节点即可在此撤销，或运行：'],
   run: ['To undo this, run:', '若要撤销，请运行：'],
 });
 
@@ -223,12 +225,13 @@ async function showComparison(box, asked, signal, again) {
   const open = rows.filter(({ state }) => !state);
   // Nobody is to delete a prefix by asking for a time before there was one.
   const isEarly = wanted < oldest;
-  const options = `--since ${from} --until ${to}${asked.exact ? ' --exact' : ''}`;
+  const options = `--since ${from} --until ${to}${asked.exact ? ' --exact' : ''}${asked.unleased ? ' --ended-leases' : ''}`;
   const [way, list] = [h('div'), h('ul.differences')];
   const onclick = () => undo(open, { from: first, to: last }).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
   const offer = () => update(way, !isEarly && (open.length > 0 || !isWhole) && (session.writing && isWhole
     ? h('p', button(counted('undo.do', open.length), { class: 'main', onclick }))
-    : undoing(t(session.mayWrite && isWhole ? 'undo.off' : 'undo.run'), asked.prefix, options)));
+    : undoing(!isWhole ? t('undo.run') : !session.mayWrite ? t('undo.never')
+      : [button(t('undo.on'), { onclick: () => alter('session', { writing: true }) }), t('undo.off')], asked.prefix, options)));
   const more = button(t('more'), { onclick: () => {
     list.append(...rows.slice(list.children.length, list.children.length + 5 * ROWS).map(differenceItem));
     more.hidden = list.children.length === rows.length;

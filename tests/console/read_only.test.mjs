@@ -31,7 +31,7 @@ test('a console that may only read shows the command that undoes a deletion', ()
   await cluster.put('/registry/pods/newer', 'stays');
   await go(page, '#/history');
   await press(page, 'Review and undo', 'link');
-  await sees(page, 'To undo this, run:');
+  await sees(page, 'This console is read-only. To undo here, start the nodes with --console full. Or run:');
   const command = await textOf(page, '.code pre');
   execFileSync('sh', ['-c', `${command.replace(/^kvorum/, '"$0"')} --yes --endpoints ${cluster.endpoints}`, BINARY], { stdio: 'pipe' });
   assert.equal((await cluster.must('GET', '/v1/kv?prefix=/registry/pods/&count_only=true')).data.count, 6);

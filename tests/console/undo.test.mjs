@@ -34,11 +34,12 @@ test('a deleted prefix is found and comes back, except for what others have writ
   await visit(cluster, '#/history', async (page) => {
     await sees(page, 'Recently deleted', 'shop/prices/ · 101 keys');
     await press(page, 'Review and undo', 'link');
-    await sees(page, 'changed again since, and left alone', 'turn writing on', /kvorum undo shop\/prices\/ --since \d+/);
+    await sees(page, 'changed again since, and left alone', 'to undo this here, or run:', /kvorum undo shop\/prices\/ --since \d+/);
     await page.locator('summary').click();
     await sees(page, 'was 0');
     assert.deepEqual(await faults(page), []);
-    await allowWriting(page);
+    await press(page, 'Turn writing on');
+    await sees(page, 'Writing is on');
     await press(page, 'Undo 100 changes');
     await cluster.put('shop/prices/2', 'written while the page asks');
     await press(page, 'Undo');
@@ -90,6 +91,7 @@ test('a change of the lease alone is undone, unless the old lease has ended', as
   await write(1);
   await cluster.must('DELETE', `/v1/leases/${ends}`);
   await visit(cluster, `#/history?prefix=moved/&from=${from}&unleased`, async (page) => {
+    await sees(page, /kvorum undo moved\/ --since \d+ --until \d+ --ended-leases/);
     await allowWriting(page);
     await press(page, 'Undo 2 changes');
     await press(page, 'Undo');
