@@ -1,5 +1,4 @@
-// Calls to the nodes, with the credentials of this tab. Errors are answers: nothing here throws. While the node
-// that served the page is down, another one is called.
+// Calls to the nodes, with the credentials of this tab. Errors are answers: nothing here throws.
 
 import { keep, kept, t } from './words.js';
 
@@ -8,22 +7,22 @@ const TAB = 'sessionStorage';
 // A call may take WAIT, and a stream, which speaks every 15 seconds, be silent for SILENCE. When the first node is down,
 // it is looked for every RETURN.
 const [WAIT, SILENCE, RETURN] = [12_000, 40_000, 10_000];
-// A login may take LOGIN, for it stands in line when everybody logs in at once.
+// Logins queue up when everybody logs in at once.
 const LOGIN = 90_000;
 // OWN are the reads that a node can answer from its own data. While it does, a majority is looked for every MAJORITY.
 const [OWN, MAJORITY] = [/^\/v1\/(kv|txn|history|changes|leases|auth)\b/, 3_000];
 
-// session is what all screens share.
 export const session = {
   // The origin of the page, and the id of its node once that is known.
   home: location.origin,
-  node: '',
+  node: Number(kept('node', TAB)) || '',
+  isHomeDown: false,
   // The origin that is called now, and the other nodes: `{ id, origin, answers }`.
   at: location.origin,
-  others: [],
+  others: JSON.parse(kept('others', TAB)) ?? [],
   // Whether the others let this page call, as they do if it was opened by a member's address.
   roams: null,
-  // Whether the last call found no node.
+  // The last call found no node.
   isLost: false,
   // Whether no majority answers, so that reads are of the node's own data.
   isStale: false,
@@ -41,7 +40,6 @@ export const session = {
 // `session`.
 export const changes = new EventTarget();
 
-// alter changes the session, and tells so.
 export function alter(event, given) {
   Object.assign(session, given);
   changes.dispatchEvent(new Event(event));
@@ -79,8 +77,8 @@ function read(text) {
   return JSON.parse(text, /\d{16}/.test(text) ? exact : undefined);
 }
 
-// reach sends a request to the node that is called. If that is down, cut off, or too old for the request, another is
-// called from now on.
+// reach sends a request to the node that is called. If that is down, cut off, too old for the request, or has
+// forgotten the login, another is called from now on.
 async function reach(method, path, { at, signal, wait = WAIT, body, headers, as }, isRepeatable) {
   const others = session.roams === false ? [] : session.others.map(({ origin }) => origin);
   // Another call may turn to another node meanwhile.
@@ -96,8 +94,9 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
         method, body, cache: 'no-store', signal: AbortSignal.any(ends),
         headers: token ? { Authorization: isPassword(token) ? token : `Bearer ${token}`, ...headers } : headers,
       });
-      if (response.status === 503 && ways.size > 1) {
-        refused ??= { response, token };
+      if (way === session.home) session.isHomeDown = false;
+      if ((response.status === 503 || (response.status === 401 && token)) && ways.size > 1) {
+        if (refused?.response.status !== 503) refused = { response, token };
         continue;
       }
       if (!response.ok && /"message":"(no such path|unknown query parameter)/.test(await response.clone().text())) {
@@ -108,6 +107,7 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
       return { response, token };
     } catch {
       if (signal?.aborted) return { code: 'canceled' };
+      if (way === session.home) session.isHomeDown = true;
     }
   }
   refused ??= older;
@@ -116,12 +116,12 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
 }
 
 let lookedHome = 0;
-// comeHome turns back to the first node once that is ready.
+// comeHome turns back to the first node once that is ready and knows the login.
 async function comeHome() {
   if (session.at === session.home || Date.now() - lookedHome < RETURN) return;
   lookedHome = Date.now();
-  const { response } = await reach('GET', '/ready', { at: session.home, wait: 3_000 }, true);
-  if (response?.ok) alter('node', { at: session.home });
+  const isOk = async (path) => (await get(path, { at: session.home, wait: 3_000, quiet: true })).ok;
+  alter('node', await isOk('/ready') && await isOk('/v1/status') && { at: session.home });
 }
 
 // goStale has reads be of the node's own data, until any node is ready.
@@ -151,7 +151,7 @@ function isKnownNow(error, token, isChange) {
 // true for a POST that changes nothing; `headers`; `signal`; `wait`; `at`, the origin of a certain node; `quiet`, true if
 // nobody is to be asked to log in. Writes of keys carry an idempotency key, to be repeated safely.
 export async function call(method, path, options = {}) {
-  const { reads = method === 'GET', as = 'json', quiet, signal } = options;
+  const { reads = method === 'GET', as = 'json', quiet, signal, at } = options;
   if (!reads && !session.writing) return refusal('read_only');
   // Without TLS there is no `randomUUID`.
   const once = !reads && /^\/v1\/(kv\/|txn)/.test(path)
@@ -161,7 +161,7 @@ export async function call(method, path, options = {}) {
   comeHome();
   const mayBeOwn = reads && OWN.test(path);
   for (;;) {
-    const isOwn = mayBeOwn && session.isStale;
+    const [first, isOwn] = [session.at, mayBeOwn && session.isStale];
     const target = isOwn ? `${path}${path.includes('?') ? '&' : '?'}consistency=local` : path;
     const { response, token, code } = await reach(method, target, { ...options, headers, body }, reads || once);
     if (!response) return refusal(code);
@@ -191,7 +191,11 @@ export async function call(method, path, options = {}) {
     }
     // These need no majority, unless the node has to ask it about a token that it does not know.
     const isStranger = status === 401 || (status === 503 && token && (isOwn || path === '/v1/members'));
-    if (isStranger && !quiet && (await isKnownNow(error, token, !reads))) continue;
+    if (isStranger && !quiet) {
+      // A restarted node forgets tokens that others still know.
+      const isKnown = token && (await get('/v1/status', { quiet: true })).ok;
+      if (!(isKnown && at) && ((isKnown && session.at !== first) || await isKnownNow(error, token, !reads))) continue;
+    }
     return { ok, status, data: null, error, headers: response.headers };
   }
 }
@@ -214,13 +218,12 @@ export function originOf({ addr, status }, other) {
 export const everywhere = () => [...new Set([session.at,
   ...session.others.filter(({ answers }) => session.roams && answers).map(({ origin }) => origin)])];
 
-// votesOf counts the voters: all, those that answer, and those that make a majority.
 export function votesOf(members) {
   const voters = members.filter(({ role }) => role === 'voter');
   return { all: voters.length, up: voters.filter(({ status }) => status).length, need: (voters.length >> 1) + 1 };
 }
 
-// learn takes note of where else the page can ask, and tries once whether it may.
+// learn notes where else the page can ask, and tries once whether it may.
 async function learn({ leader_id: leader, members }) {
   const { up, need } = votesOf(members);
   if (leader === null && members.length && up < need) goStale();
@@ -232,6 +235,8 @@ async function learn({ leader_id: leader, members }) {
     const known = !member.status && before.find(({ id }) => id === member.id);
     return { id: member.id, origin: known ? known.origin : originOf(member, members.find(({ status }) => status)), answers: member.reachable };
   });
+  keep('node', session.node, TAB);
+  keep('others', JSON.stringify(session.others), TAB);
   const other = session.others.find(({ answers }) => answers);
   if (session.roams !== null || !other) return;
   session.roams = false;
@@ -308,7 +313,7 @@ export const bytesOf = (base64) => Uint8Array.from(atob(base64), (letter) => let
 // keyOf gives the bytes of a name as letters.
 export const keyOf = (name) => name.replace(/%([\da-f]{2})/gi, (_, hex) => String.fromCharCode(`0x${hex}`));
 
-// nameIn gives the name for such letters.
+// nameIn is the reverse.
 export const nameIn = (key) => key.replace(/[^\w.~-]/g, (letter) =>
   `%${letter.charCodeAt().toString(16).padStart(2, '0').toUpperCase()}`);
 

@@ -60,8 +60,6 @@ async function show() {
   (main.querySelector('h1') ?? main).focus({ preventScroll: true });
 }
 
-// The frame.
-
 const item = (name, words, onclick, given) => button([icon(name), h('span', words)], { title: words, onclick, ...given });
 
 // renew has the screen begin anew. As at the start, the focus stays.
@@ -99,14 +97,14 @@ function tools() {
     item('board', t('tool.keys'), help));
 }
 
-// notice says that the node which served the page does not answer, or has no majority, for as long as that is so.
+// notice says when the page's own node is down or has no majority.
 function notice() {
-  const { node, others, at, home, isLost, isStale } = session;
+  const { node, others, at, home, isLost, isStale, isHomeDown } = session;
   const ways = others.map(({ id, origin }) =>
     [' ', h('a', { href: `${origin}/console/${location.hash}` }, t('node.open', { id }))]);
   const id = at === home ? node : others.find(({ origin }) => origin === at)?.id;
   update(part('notice'), isLost ? badge('bad', t('node.lost', { id: node }), ways)
-    : [at !== home && badge('warn', t('node.away', { home: node, id })),
+    : [at !== home && badge('warn', isHomeDown && t('node.down', { node }), t('node.away', { id })),
       isStale && now.name !== 'cluster' && badge('bad', t('node.stale', { node: t(id ? 'node.here' : 'node.this', { id }) }))]);
 }
 
@@ -195,7 +193,7 @@ changes.addEventListener('node', notice);
 changes.addEventListener('fresh', () => now.keys.r?.[1]());
 
 // meet has the session learn of the other nodes, which it may be told only after a login.
-const meet = () => session.others.length || get('/v1/members', { quiet: true });
+const meet = () => session.roams ?? get('/v1/members', { quiet: true });
 changes.addEventListener('session', meet);
 
 (window.requestIdleCallback ?? setTimeout)(() => {

@@ -4,7 +4,7 @@ import { button, clock, h, s, time, update } from './dom.js';
 
 const MINUTE = 60_000;
 
-// axis names the round minutes between two times, at their places.
+// axis labels round minutes.
 function axis(from, to) {
   const step = MINUTE * [1, 2, 5, 10, 15].find((minutes) => to - from <= 5 * minutes * MINUTE || minutes === 15);
   const ticks = [];
@@ -101,9 +101,8 @@ export function lineChart({ title, names = [''], write, least = 1, linked = [] }
   return { node, draw };
 }
 
-// heatMap shows how much there was, by rows and over time, in shades of the cube root, by which both peaks and few calls
-// can be told. `pick` gets the key of a row
-// that is chosen. It gives `{ node, draw(rows, times) }`, with rows `{ key, name, values }`.
+// heatMap shows how much there was, by rows and over time, in shades of the cube root, so that small values show too.
+// `pick` gets the chosen row's key. It gives `{ node, draw(rows, times) }`, with rows `{ key, name, values }`.
 export function heatMap({ title, write, pick }) {
   const shades = [0.12, 0.2, 0.3, 0.42, 0.55, 0.7, 0.85, 1].map((opacity) => s('path', { opacity }));
   const field = s('svg', { preserveAspectRatio: 'none', 'aria-hidden': true }, shades);

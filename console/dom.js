@@ -140,7 +140,6 @@ export const badge = (kind, ...words) => h(`span.badge ${kind}`, icon(kind), h('
 
 export const button = (words, given) => h('button', { type: 'button', ...given }, words);
 
-// tool is a button with an icon alone.
 export const tool = (name, words, onclick) => button(icon(name), { title: words, 'aria-label': words, onclick });
 
 // head begins a screen: its title, a sentence below, and buttons at its side.
@@ -243,7 +242,6 @@ export function form(verb, submit, fields, kind = 'main') {
   return node;
 }
 
-// sure asks before something is done.
 export async function sure(title, why, verb, kind) {
   const node = dialog(title, h('p', why), form(verb, () => node.close('yes'), [], kind));
   return (await node.closed) === 'yes';

@@ -56,7 +56,6 @@ const placeOf = (prefix, query) => link('history', '', `prefix=${prefix}&${new U
 const counted = (key, n) => t(key, { n, count: count(n) });
 const wrong = (words) => h('p.wrong', { role: 'alert' }, words);
 
-// must gives the data of an answer, and throws its error.
 async function must(asked) {
   const { data, error } = await asked;
   if (error) throw error;
@@ -244,7 +243,6 @@ async function showComparison(box, asked, signal, again) {
     own && h('p', t('undo.part')), isWhole && !rows.length && h('p', t('undo.same')), way, list, more));
 }
 
-// told shows in a box why the work on it has failed.
 const told = (box, signal, work) => work.catch((error) => signal.aborted || box.replaceChildren(wrong(explain(error))));
 
 // overview gives the comparison that the address names, or else recent deletions, below the form that asks for one.

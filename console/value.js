@@ -31,8 +31,6 @@ add('error.', {
   misnamed: ['Browsers cannot ask for a key of this name; use kvorum get', '浏览器无法请求此名称的键，请使用 kvorum get'],
 });
 
-// Forms.
-
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 export const bytesIn = (text) => new TextEncoder().encode(text);
@@ -215,8 +213,6 @@ function* nodesOf(parts) {
 export const valueView = (bytes, form) => unroll(
   h('pre', { class: `value ${form}`, tabindex: 0, role: 'region', 'aria-label': t('value') }),
   nodesOf(PARTS[form](bytes)));
-
-// Comparisons.
 
 // wayThrough finds the fewest lines to take out and put in, by Myers' algorithm, the last first, or gives null.
 function wayThrough(isEqual, width, height) {

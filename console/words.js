@@ -61,7 +61,8 @@ add('place.', {
 add('node.', {
   here: ['Node {id}', '节点 {id}'],
   open: ['Open node {id}', '打开节点 {id}'],
-  away: ['Node {home} is not available, so node {id} answers.', '节点 {home} 不可用，由节点 {id} 响应。'],
+  down: ['Node {node} is down. ', '节点 {node} 已停机。'],
+  away: ['Showing data from node {id}.', '数据来自节点 {id}。'],
   this: ['This node', '此节点'],
   stale: ['{node} cannot reach a majority. You are seeing its own copy of the data, which may be out of date.', '{node}：无法联系多数节点。当前显示的是它自己的数据副本，可能已过时。'],
   lost: ['Node {id} is not responding', '节点 {id} 无响应'],

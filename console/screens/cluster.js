@@ -75,8 +75,6 @@ add('way.', {
   certificate: ['The certificate of node {id} has {days} {days|day|days} left. Replace it; no restart is needed.', '节点 {id} 的证书剩余 {days} 天。请替换，无需重启。'],
 });
 
-// Troubles.
-
 const START = 'systemctl start kvorum';
 const STATUS = 'kvorum status';
 const ROOM = 'kvorum del --prefix PREFIX\nkvorum compact REVISION';
@@ -150,8 +148,6 @@ const troubleItem = ({ level, key, values, steps: [first, ...others] }) =>
     h('p', t(key.includes('.') ? key : `way.${key}`, values)), code(first),
     others.length > 0 && h('details', h('summary', t('way.more')), others.map(code))));
 
-// Nodes.
-
 const SHAPES = { leads: 'lead', follows: 'ok', learns: 'quiet', unready: 'warn', down: 'bad', unknown: 'quiet' };
 
 function stateOf({ id, role, leader, status }, isLost) {
@@ -161,7 +157,7 @@ function stateOf({ id, role, leader, status }, isLost) {
   return status.ready ? (role === 'voter' ? 'follows' : 'learns') : 'unready';
 }
 
-// emblem draws the nodes in a ring, and lines from the leader to those that answer.
+// emblem draws the nodes in a ring.
 function emblem(members, isLost) {
   const radius = members.length > 1 ? 56 : 0;
   const places = members.map((member, at) => {
@@ -198,8 +194,6 @@ function cellsOf(member, isLost) {
     [status.version, days != null && below(t('node.certificate', { days }))],
   ];
 }
-
-// The last hour.
 
 const CHARTS = { writes: count, write: took, reads: count, log_sync: took };
 

@@ -39,7 +39,7 @@ test('the page works on when the node that has served it is killed, and comes ba
   await allowWriting(page);
   await isReady(page);
   await cluster.kill(1);
-  await sees(page, /Node 1 is not available, so node [23] answers\./, 'The cluster works, with 1 warning');
+  await sees(page, /Node 1 is down\. Showing data from node [23]\./, 'The cluster works, with 1 warning');
 
   await press(page, 'Keys', 'link');
   await sees(page, 'config/');
@@ -53,10 +53,10 @@ test('the page works on when the node that has served it is killed, and comes ba
   for (const [place, words] of Object.entries({ history: 'Compare with', live: 'Live from node', leases: 'elections/scheduler',
     users: 'Nobody has to log in', backups: 'There is no archive', load: 'written/' })) {
     await page.evaluate((hash) => location.assign(hash), place === 'history' ? sample.SCREENS.history[0] : `#/${place}`);
-    await sees(page, words, 'Node 1 is not available');
+    await sees(page, words, 'Node 1 is down');
   }
   await cluster.restart(1);
-  await misses(page, 'Node 1 is not available');
+  await misses(page, 'Showing data from');
 }, { expects }));
 
 test('a node of an older release is passed over, and named as such if all are', () => visit(cluster, '#/keys', async (page) => {

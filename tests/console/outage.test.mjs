@@ -19,7 +19,7 @@ await sample.administer(cluster);
 after(closeBrowser);
 after(() => cluster.stop());
 
-const expects = /net::ERR_CONNECTION|net::ERR_(EMPTY|SOCKET)|status of (401|50[34])/;
+const expects = /net::ERR_CONNECTION|net::ERR_(EMPTY|SOCKET)|status of (40[13]|50[34])/;
 
 // Chromium keeps the authorities that it trusts in the home folder.
 process.env.HOME = join(WORK, 'home');
@@ -50,12 +50,26 @@ test('the page outlives its node, which gets its last hour back from the others'
   });
   const killed = Date.now();
   await cluster.kill(1);
-  await sees(page, /Node 1 is not available, so node [23] answers\./, 'If one more node fails, the cluster stops.');
+  await sees(page, /Node 1 is down\. Showing data from node [23]\./, 'If one more node fails, the cluster stops.');
   await step('a step lacks node 1', '2,3', killed);
   await sees(page, 'No figures from node 1');
 
   await cluster.restart(1);
-  // The node has forgotten the login.
+  // The node has forgotten the login, and the others have not.
+  await misses(page, 'Node 1 is down', 'no response');
+  const statuses = await page.evaluate(async () => {
+    const { call, get, session } = await import('/console/api.js');
+    const asked = await get('/v1/status', { at: session.home });
+    Object.assign(session, { at: session.home, writing: true });
+    // Not safe to repeat blindly. A node that knows the login refuses it because the console is read-only.
+    const change = await call('POST', '/v1/leases', { body: { ttl: 60 } });
+    return [asked.status, change.status];
+  });
+  assert.deepEqual(statuses, [401, 403]);
+  await page.reload();
+  await sees(page, 'The cluster is healthy', 'Log out root', /Showing data from node [23]/);
+  assert.doesNotMatch(await textOf(page), /Your session has ended|is down/);
+
   await page.evaluate(() => sessionStorage.clear());
   await page.reload();
   await logIn(page, ...sample.LOGIN);

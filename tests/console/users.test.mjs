@@ -152,6 +152,6 @@ test('a login is good at the other nodes when its own is killed', () => visit(cl
   await until('the page may ask other nodes', () => page.evaluate(async () => (await import('/console/api.js')).session.roams));
   await cluster.kill(1);
   await press(page, 'config/', 'treeitem');
-  await sees(page, 'checkout/', /Node 1 is not available, so node [23] answers\./, 'Log out root');
+  await sees(page, 'checkout/', /Node 1 is down\. Showing data from node [23]\./, 'Log out root');
   await cluster.restart(1);
 }, { expects: /net::ERR_|status of (40[013]|50[34])/ }));
