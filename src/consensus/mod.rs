@@ -123,7 +123,7 @@ impl Consensus {
     }
 
     /// Notes why this node is not about to get a cluster, or that it is.
-    pub(crate) fn note_hindrance(&self, hindrance: Option<String>) {
+    pub fn note_hindrance(&self, hindrance: Option<String>) {
         *self.hindrance.lock() = hindrance;
     }
 

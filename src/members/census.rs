@@ -20,7 +20,7 @@ use crate::store::data_dir::ClusterId;
 
 /// The answers of a node's list, at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Census {
+pub struct Census {
     /// The nodes that are free to be the first voters, with their addresses; this one too, if it is.
     pub(super) voters: BTreeMap<NodeId, String>,
     /// The runs of all that are free: a restart makes it another census.
@@ -128,7 +128,7 @@ impl Members {
     }
 
     /// Why the nodes of `census` do not form a cluster by themselves, and what to do; `None` if they do.
-    pub(crate) fn why_not_formed(&self, census: &Census) -> Option<String> {
+    pub fn why_not_formed(&self, census: &Census) -> Option<String> {
         let Census { missing, strays, obstacles, voters, .. } = census;
         if !obstacles.is_empty() {
             return Some([&obstacles[..], &missing[..]].concat().join("; "));
@@ -160,7 +160,7 @@ impl Members {
     }
 
     /// The addresses of this node's list at which another cluster than its own answers, each with that one.
-    pub(crate) async fn other_clusters(&self) -> Vec<(String, String)> {
+    pub async fn other_clusters(&self) -> Vec<(String, String)> {
         let asked = self.others().into_iter().map(|it| async move {
             let known = self.probe(ANY_NODE, it.addr).await.ok().filter(is_formed)?;
             let other = known.cluster_id.filter(|other| Some(other) != self.node.cluster_id().as_ref())?;

@@ -73,7 +73,7 @@ impl Members {
     ///
     /// # Errors
     /// When one of them is gone or taken by now. It can be tried again.
-    pub(crate) async fn found_by(&self, census: &Census) -> Result<(), Error> {
+    pub async fn found_by(&self, census: &Census) -> Result<(), Error> {
         self.found(census.voters.clone(), census).await
     }
 

@@ -304,7 +304,7 @@ async fn rest(cluster: &Rc<Cluster>) -> Option<BTreeSet<NodeId>> {
         if leader
             .service
             .caller(cluster.operator())
-            .leases()
+            .leases(kvorum::service::Consistency::Linearizable)
             .await
             .map_or(true, |(_, leases)| !leases.is_empty())
         {
