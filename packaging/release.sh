@@ -29,7 +29,7 @@ can_build_arm64() {
 }
 
 build_arm64() (
-    export BUILD_FOR=aarch64 CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+    export BUILD_FOR=aarch64
     # The allocator refuses pages larger than those it was built for, and some arm64 kernels use 64 KiB.
     export JEMALLOC_SYS_WITH_LG_PAGE=16
     unset JEMALLOC_OVERRIDE
