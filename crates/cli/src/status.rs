@@ -6,7 +6,7 @@
 
 mod advice;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -93,6 +93,15 @@ struct Overview {
 }
 
 impl Overview {
+    /// Whether it is free of the contradictions that a failure leaves for a moment: a node that has not
+    /// heard of the new leader, or a leader that has not noticed that its majority is gone.
+    fn is_settled(&self) -> bool {
+        let voters = || self.nodes.iter().filter(|node| node.membership == Some(MemberRole::Voter));
+        let silent = voters().filter(|node| !node.reachable).count();
+        let leads_too_few = self.leader_id.is_some() && silent > 0 && 2 * silent >= voters().count();
+        !leads_too_few && !self.nodes.iter().any(|node| self.is_behind(node))
+    }
+
     /// Whether a node that answers has not heard of the leader.
     fn is_behind(&self, node: &Node) -> bool {
         let differs = self.leader_id.is_some() && node.follows != self.leader_id;
@@ -112,13 +121,24 @@ async fn look(client: &Client) -> Result<Overview, Error> {
     }
 }
 
+/// The clusters of the endpoints, if there are several of these, each with one that has named it in time.
+async fn clusters(client: Client) -> BTreeMap<String, String> {
+    let client = &client.with_timeout(4 * SETTLING_PAUSE);
+    let endpoints: Vec<_> = client.endpoints().collect();
+    let asked = endpoints.iter().filter(|_| endpoints.len() > 1).map(|endpoint| async move {
+        Some((client.only(endpoint).ok()?.status().await.ok()?.cluster_id?, (*endpoint).to_owned()))
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
 pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let mut overview = look(&client).await?;
+    let (overview, clusters) = tokio::join!(look(&client), clusters(args.client.client()?));
+    let mut overview = overview?;
     // Nodes that do not answer may make each look slow.
     let settling = async {
         for _ in 0..SETTLING_PAUSES {
-            if !overview.nodes.iter().any(|node| overview.is_behind(node)) {
+            if overview.is_settled() {
                 break;
             }
             tokio::time::sleep(SETTLING_PAUSE).await;
@@ -140,6 +160,14 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         }
         let node = args.repeated.at("endpoints", &connection.answering(&client)).text();
         print(&overview, &cluster, &node, io)?;
+    }
+    if clusters.len() > 1 {
+        let places: Vec<_> = clusters.iter().map(|(id, endpoint)| format!("{id} at {endpoint}")).collect();
+        io.note(&format!(
+            "warning: the endpoints belong to different clusters ({}), and clients may write to each; stop the \
+             nodes of those that are not wanted, and start them with empty data folders",
+            places.join(", ")
+        ));
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
         let hint = "clients may write to both; see \"Losing a majority\" in docs/emergency.md";

@@ -264,6 +264,29 @@ async fn a_node_that_has_not_heard_of_the_new_leader_yet_is_asked_again() {
 }
 
 #[tokio::test]
+async fn a_leader_that_has_just_lost_its_majority_is_asked_again() {
+    let node = Scripted::steps([reply(&members(Some(1))), reply(&members(None))]).await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["status", "--timeout", "10m"]).await, Exit::Unavailable);
+    assert!(!captured.out().contains("the next failure"), "{}", captured.out());
+}
+
+#[tokio::test]
+async fn endpoints_of_two_clusters_are_named() {
+    let node = |cluster: &'static str| {
+        Scripted::start(move |request| {
+            let mut own = status(1, "leader");
+            own["cluster_id"] = json!(cluster);
+            reply(&if request.target == "/v1/members" { three(3) } else { own })
+        })
+    };
+    let (one, other) = (node("00000000000000ab").await, node("00000000000000ef").await);
+    let mut captured = Captured::default();
+    captured.run(&one, &["status", "--endpoints", other.addr()]).await;
+    assert!(captured.err().contains(&format!("00000000000000ef at {}", other.addr())), "{}", captured.err());
+}
+
+#[tokio::test]
 async fn on_a_terminal_the_leader_is_green_and_a_dead_node_red() {
     let node = Scripted::steps([reply(&three(2))]).await;
     let mut captured = Captured { out_is_terminal: true, ..Captured::default() };
