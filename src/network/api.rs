@@ -29,7 +29,7 @@ const COUNTED_BYTES: usize = 2 * PAGE_BYTES;
 /// A change of one key.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) enum SeedWrite {
+pub(super) enum SimpleWrite {
     /// Sets the key's value.
     Put {
         /// The key.
@@ -44,11 +44,11 @@ pub(super) enum SeedWrite {
     },
 }
 
-impl From<SeedWrite> for Command {
-    fn from(write: SeedWrite) -> Self {
+impl From<SimpleWrite> for Command {
+    fn from(write: SimpleWrite) -> Self {
         match write {
-            SeedWrite::Put { key, value } => Self::put(key, value),
-            SeedWrite::Del { key } => Self::delete(key),
+            SimpleWrite::Put { key, value } => Self::put(key, value),
+            SimpleWrite::Del { key } => Self::delete(key),
         }
     }
 }
@@ -60,7 +60,7 @@ impl From<SeedWrite> for Command {
     post,
     path = "/write",
     tag = "simple",
-    request_body(content = SeedWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
+    request_body(content = SimpleWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
     params(("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once")),
     responses(
         (status = 200, description = "committed and applied", body = String, example = json!("Ok")),
@@ -70,7 +70,7 @@ impl From<SeedWrite> for Command {
 pub(super) async fn write(mut call: Call) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
     let mut permit = call.admit().await?;
-    let write: SeedWrite =
+    let write: SimpleWrite =
         call.json(&mut permit, r#"{"Put":{"key":"k","value":"v"}} or {"Del":{"key":"k"}}"#).await?;
     let mut command = Command::from(write);
     command.idempotency = call.idempotency()?;

@@ -249,7 +249,7 @@ fn unknown(time_ms: u64, oldest: Option<(i64, u64)>) -> Failure {
             let time = written_time(time_ms.saturating_add(999));
             format!("{message}; its oldest known moment is revision {revision}, at {time}")
         }
-        None => message,
+        None => format!("{message}; it knows no times yet, as in a cluster's first seconds"),
     };
     Failure::new(Exit::NotFound, "not_found", message).hint(
         "name a later time, or a revision: `kvorum history KEY` lists them; an archive (--archive) may reach \
