@@ -8,7 +8,7 @@ const MINUTE = 60_000;
 function axis(from, to) {
   const step = MINUTE * [1, 2, 5, 10, 15].find((minutes) => to - from <= 5 * minutes * MINUTE || minutes === 15);
   const ticks = [];
-  for (let at = Math.ceil(from / step) * step; at <= to; at += step) {
+  for (let at = Math.ceil(from / step) * step; at < to; at += step) {
     ticks.push(h('small', { style: { left: `${(100 * (at - from)) / (to - from)}%` } }, clock(at)));
   }
   return ticks;

@@ -57,6 +57,17 @@ for (const place of PLACES) {
   }, { before: asRoot }));
 }
 
+test('no time stands at the very end of an axis, where it would stick out of a phone', () => visit(cluster, '#/load', async (page) => {
+  const places = await page.evaluate(async () => {
+    const { heatMap } = await import('/console/chart.js');
+    const { node, draw } = heatMap({ write: String });
+    // An hour that ends on the hour.
+    draw([], Array.from({ length: 60 }, (_, minute) => minute * 60_000));
+    return [...node.querySelectorAll('.axis small')].map(({ style }) => style.left);
+  });
+  assert.deepEqual(places, ['0%', '25%', '50%', '75%']);
+}, { before: asRoot }));
+
 // COMMON are words of both languages: names of the sample, units, and the button that leads back.
 const COMMON = new Set(['Kvorum', 'English', 'JSON', 'YAML', 'KiB', 'MiB', 'GiB', 'TiB', 'root', 'kvorum', 'monitoring',
   ...`${WORDS} ${archive}`.match(/[A-Za-z]+/g)]);
