@@ -26,7 +26,7 @@ mod quota;
 mod txn;
 
 pub use alarm::{Alarm, AlarmKind};
-pub use member::{MemberCard, MemberChange, member_id, place_of};
+pub use member::{MemberCard, MemberChange, MemberMove, member_id, place_of};
 pub use outcome::{OpOutcome, Outcome, OutcomeResult, Outcomes, Rejection, TxnOutcome};
 pub use quota::QuotaChange;
 pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn};
@@ -36,7 +36,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// Every command begins with the level that it needs, and a cluster has one that all its
 /// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
 /// proposed, and where it is met in a log all the same, the node stops rather than diverge.
-pub const FEATURE_LEVEL: u8 = 4;
+pub const FEATURE_LEVEL: u8 = 5;
 /// The highest revision that revisions can be moved on to: half of what programs that read JSON
 /// keep exact, so that the other half is left for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
@@ -52,6 +52,8 @@ pub const QUOTA_LEVEL: u8 = 2;
 pub const CARD_LEVEL: u8 = 3;
 /// The level from which on members show each other passes, and not their key.
 pub const PASS_LEVEL: u8 = 4;
+/// The level from which on members can move to another address.
+pub const MOVE_LEVEL: u8 = 5;
 
 /// What a write demands of the key before it happens (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -251,6 +253,7 @@ impl Write {
                 (Store, Effect::None, Administration, QUOTA_LEVEL)
             }
             Self::Quota(QuotaChange::Count { .. }) => (Nodes, Effect::None, Administration, QUOTA_LEVEL),
+            Self::Member(MemberChange::Move { .. }) => (Nodes, Effect::None, Administration, MOVE_LEVEL),
             Self::Member(_) => (Nodes, Effect::None, Administration, CARD_LEVEL),
         };
         // To renew twice does no harm.

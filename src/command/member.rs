@@ -3,6 +3,7 @@
 //!
 //! Raft knows members by number and address and needs no more, so a card changes nothing but lists. A node
 //! that was started by etcd's options writes its own. A member that is to come has one before it runs.
+//! The move of a member to another address is announced beside the cards.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -26,7 +27,16 @@ pub struct MemberCard {
     pub will_vote: Option<bool>,
 }
 
-/// A change of the cards.
+/// The announced move of a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberMove {
+    /// The member.
+    pub id: NodeId,
+    /// The address at which peers are to reach it, `host:port`.
+    pub addr: String,
+}
+
+/// A change of the cards, or of the announced move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberChange {
@@ -42,6 +52,26 @@ pub enum MemberChange {
         /// The member.
         id: NodeId,
     },
+    /// Announces a move or clears it. Does nothing if another change came first.
+    Move {
+        /// The move that has to be stored now.
+        expected: Option<MemberMove>,
+        /// The move that takes its place.
+        next: Option<MemberMove>,
+    },
+}
+
+impl Encode for MemberMove {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.id).field(&self.addr);
+    }
+}
+
+impl MemberMove {
+    /// Reads what [`Encode::encode_to`] wrote.
+    pub(crate) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { id: r.u64("member")?, addr: r.string("address")? })
+    }
 }
 
 impl MemberCard {
@@ -66,6 +96,7 @@ impl Encode for MemberChange {
         match self {
             Self::Write { id, card } => card.encode_to(out.tag(1).field(id)),
             Self::Remove { id } => id.encode_to(out.tag(2)),
+            Self::Move { expected, next } => next.encode_to(out.tag(3).field(expected)),
         }
     }
 }
@@ -76,6 +107,10 @@ impl MemberChange {
         match r.u8("change of a card")? {
             1 => Ok(Self::Write { id: r.u64("member")?, card: MemberCard::decode_from(r)? }),
             2 => Ok(Self::Remove { id: r.u64("member")? }),
+            3 => Ok(Self::Move {
+                expected: r.option("move", MemberMove::decode_from)?,
+                next: r.option("move", MemberMove::decode_from)?,
+            }),
             tag => Err(DecodeError::UnknownTag { field: "change of a card", tag }),
         }
     }

@@ -104,7 +104,10 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
     let card = (".{0,9}", urls(), urls(), any::<Option<bool>>()).prop_map(
         |(name, peer_urls, client_urls, will_vote)| MemberCard { name, peer_urls, client_urls, will_vote },
     );
+    let moves =
+        || proptest::option::of((any::<u64>(), ".{0,9}").prop_map(|(id, addr)| MemberMove { id, addr }));
     prop_oneof![
+        (moves(), moves()).prop_map(|(expected, next)| MemberChange::Move { expected, next }),
         (any::<u64>(), card).prop_map(|(id, card)| MemberChange::Write { id, card }),
         any::<u64>().prop_map(|id| MemberChange::Remove { id }),
     ]
@@ -261,9 +264,11 @@ proptest! {
         let level = match proposal.as_bytes()[place] {
             1..=11 => 1,
             12..=14 => 2,
+            // The announcement of a move.
+            15 if proposal.as_bytes()[place + 1] == 3 => 5,
             15 => 3,
             // Builds with the levels above are in use, and refuse it where newer ones carry it out.
-            _ => 4,
+            _ => 6,
         };
         prop_assert_eq!(proposal.feature_level(), level);
     }
@@ -349,6 +354,9 @@ fn cards_of_members_are_sent_as_the_format_has_it() {
     let written = b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01";
     sent(MemberChange::Write { id: 7, card }, written);
     sent(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
+    let moved = MemberChange::Move { expected: None, next: Some(MemberMove { id: 7, addr: "a".to_owned() }) };
+    let proposal = Command::of(Write::Member(moved)).encode();
+    assert_eq!(&proposal.as_bytes()[..], b"\x05\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
 }
 
 #[test]

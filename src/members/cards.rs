@@ -61,12 +61,15 @@ impl Members {
 
     /// The card of this node, which is a member at `addr`; `None` if it was started without one.
     pub(super) fn own_card(&self, addr: &str) -> Option<MemberCard> {
-        let card = self.node.config.etcd.as_ref()?.card.clone();
-        // A member keeps its address for life, whatever it is started with later.
+        Some(self.card_at(self.node.config.etcd.as_ref()?.card.clone(), addr))
+    }
+
+    /// A member's `card` with the address at which the others call it, whatever it was started with.
+    pub(super) fn card_at(&self, card: MemberCard, addr: &str) -> MemberCard {
         let is_there = |url: &String| place_of(url) == addr || url.starts_with("unix");
         let is_right = card.peer_urls.iter().any(is_there);
         let peer_urls = if is_right { card.peer_urls } else { vec![self.node.peer_url(addr)] };
-        Some(MemberCard { peer_urls, ..card })
+        MemberCard { peer_urls, ..card }
     }
 
     fn can_change_cards(&self) -> bool {

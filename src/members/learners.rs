@@ -15,7 +15,11 @@ use super::greeting::{Introduction, unreachable};
 use super::progress::{POLL, coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::ManageRequest;
+use crate::openraft_network::transport::ANY_NODE;
 use crate::{Member, NodeId, StoredMembership};
+
+/// The longest name of a host, with a port.
+const MAX_ADDR_BYTES: usize = 255 + 6;
 
 impl Members {
     /// Adds a learner and waits until it has caught up, and then votes if it is to.
@@ -51,6 +55,9 @@ impl Members {
         // A learner that is to go on as it is need not answer.
         if is_member && (!votes || coming_voters(&membership).contains(&id)) {
             return Ok(None);
+        }
+        if !is_member {
+            self.require_own_addr().await?;
         }
         let introduction = self.probe(id, addr).await.map_err(|error| unreachable(id, &error))?;
         self.check_newcomer(id, addr, &introduction)?;
@@ -105,6 +112,25 @@ impl Members {
         Err(Error::Conflict { code: "wrong_node", message: format!("node {id} at {addr} {obstacle}") })
     }
 
+    /// Refuses new members while this node is not where its cluster lists it: they could never call it.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`], which says how to move it.
+    pub(crate) async fn require_own_addr(&self) -> Result<(), Error> {
+        let (id, started) = (self.node.id(), &self.node.addrs.advertise);
+        let listed = self.consensus.view().membership.get_node(&id).map(|member| member.addr.clone());
+        let Some(listed) = listed.filter(|listed| listed != started) else { return Ok(()) };
+        // A name and a number may both lead here.
+        if self.probe(ANY_NODE, &listed).await.is_ok_and(|it| it.run == self.node.suffrage.run()) {
+            return Ok(());
+        }
+        let url = self.node.peer_url(started);
+        let message = format!(
+            "member {id} is listed at {listed} and runs at {started}, so a new member could not reach it; first run `kvorum member move {id} {started}` or `etcdctl member update {id:x} --peer-urls={url}`"
+        );
+        Err(Error::Conflict { code: "member_is_misplaced", message })
+    }
+
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
         let patience = self.node.config.raft.learner_catch_up_timeout;
         let deadline = Instant::now() + patience;
@@ -145,7 +171,7 @@ fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result
         // Beyond all of them, for a removed node may still run under its own.
         let free = taken.iter().max().map_or(1, |last| last.saturating_add(1));
         return Err(in_use(format!(
-            "node {id} is a member at {}; to move it, remove it and add a node with a new id and an empty data folder: {taken:?} are taken, {free} is free",
+            "node {id} is a member at {}; if it has moved, run `kvorum member move {id} {addr}`; a new node needs a new id and an empty data folder: {taken:?} are taken, {free} is free",
             known.addr
         )));
     }
@@ -164,7 +190,11 @@ pub(super) fn check_member(id: NodeId, addr: &str) -> Result<(), Error> {
     let port =
         addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
     match port {
-        Some(1_u16..) if addr.parse::<hyper::http::uri::Authority>().is_ok() => Ok(()),
+        Some(1_u16..)
+            if addr.len() <= MAX_ADDR_BYTES && addr.parse::<hyper::http::uri::Authority>().is_ok() =>
+        {
+            Ok(())
+        }
         Some(_) | None => Err(Error::Invalid(format!("{addr:?} is not an address; give host:port"))),
     }
 }

@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_millis(300);
 pub struct ClusterMember {
     /// The member's id.
     pub id: NodeId,
-    /// The address at which peers reach it, `host:port`.
+    /// The address at which peers reach it, or will once it has moved, `host:port`.
     pub addr: String,
     /// The address at which clients of etcd reach it, `host:port`; `None` if it was not heard of
     /// since this node started.
@@ -48,16 +48,20 @@ impl Members {
         let membership = self.consensus.view().membership;
         let voters: std::collections::BTreeSet<_> = membership.voter_ids().collect();
         let mut cards = self.member_cards();
+        let moving = self.pending_move();
         let listed = membership.nodes().map(|(id, member)| {
+            // etcd lists a new address at once, and scripts look for it.
+            let addr = moving.as_ref().filter(|it| it.id == *id).map_or(&member.addr, |it| &it.addr);
             // This node knows its own before the others do.
-            let own = (*id == self.node.id()).then(|| self.own_card(&member.addr)).flatten();
+            let own = (*id == self.node.id()).then(|| self.own_card(addr)).flatten();
+            let card = own.or_else(|| cards.remove(id)).map(|card| self.card_at(card, addr));
             ClusterMember {
                 id: *id,
-                addr: member.addr.clone(),
+                addr: addr.clone(),
                 client_addr: self.client_addrs.known(*id),
                 is_learner: !voters.contains(id),
                 // It has come, also if it has not said so yet.
-                card: own.or_else(|| cards.remove(id)).map(|card| MemberCard { will_vote: None, ..card }),
+                card: card.map(|card| MemberCard { will_vote: None, ..card }),
             }
         });
         listed.collect()

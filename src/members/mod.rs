@@ -1,13 +1,13 @@
 //! Membership: who belongs to the cluster, who votes, and who leads on purpose.
 //!
-//! A cluster is founded, nodes join it as learners, are promoted, replaced and removed. A node id is never
-//! given to another node. Each file stands on those before it:
+//! A cluster is founded, nodes join it as learners, are promoted, moved, replaced and removed. A node id is
+//! never given to another node. Each file stands on those before it:
 //!
 //! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
 //! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
 //! 3. `changes`: a change as a whole, wherever it is asked for.
-//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `certificate`, `feature_level` and `list`:
-//!    the users of all that.
+//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level` and
+//!    `list`: the users of all that.
 
 pub(crate) mod calls;
 pub(crate) mod census;
@@ -28,6 +28,7 @@ mod invitation;
 mod joint_consensus;
 mod leader_transfer;
 mod learners;
+mod moves;
 mod promotion;
 mod reconnect;
 
@@ -72,6 +73,7 @@ impl Members {
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), view()));
         node.runtime.spawn(cards::run(weak(), view()));
+        node.runtime.spawn(moves::run(weak(), view()));
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
         node.runtime.spawn(invitation::run(weak(), node.transport.clone(), view()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), view()));

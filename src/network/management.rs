@@ -139,6 +139,23 @@ pub(super) struct MemberAnswer {
     role: &'static str,
 }
 
+/// The new address of a member.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewAddr {
+    /// The address at which peers are to reach it, `host:port`.
+    addr: String,
+}
+
+/// The state of a member's move.
+#[derive(Serialize, ToSchema)]
+pub(super) struct MoveAnswer {
+    /// Its id.
+    id: NodeId,
+    /// Why it has not moved yet; null if it has.
+    pending: Option<String>,
+}
+
 /// The member that is gone.
 #[derive(Serialize, ToSchema)]
 pub(super) struct RemovedAnswer {
@@ -224,6 +241,32 @@ pub(super) async fn promote(call: Call) -> Result<HttpResponse, Failure> {
     let _permit = call.admit().await?;
     call.caller().promote(id).await?;
     Ok(HttpResponse::Ok().json(MemberAnswer { id, role: "voter" }))
+}
+
+/// Move a member to another address.
+///
+/// The address counts once the member answers there. Its present address calls a move off.
+#[utoipa::path(
+    post,
+    path = "/v1/members/{id}/move",
+    tag = "management",
+    params(("id" = u64, Path, description = "the member")),
+    request_body = NewAddr,
+    responses(
+        (status = 200, description = "it has moved, or will once it runs there", body = MoveAnswer),
+        (status = "default", description = "refused or failed", body = ErrorAnswer),
+    ),
+    security(("cluster_secret" = []))
+)]
+pub(super) async fn move_member(mut call: Call) -> Result<HttpResponse, Failure> {
+    call.caller().may_manage().await?;
+    call.query(&[])?;
+    let id = call.path_number("id")?;
+    let mut permit = call.admit().await?;
+    let NewAddr { addr } = call.json(&mut permit, r#"{"addr":"host:port"}"#).await?;
+    check_addr(&addr)?;
+    let pending = call.caller().move_member(id, addr).await?;
+    Ok(HttpResponse::Ok().json(MoveAnswer { id, pending }))
 }
 
 /// Remove a member.

@@ -118,6 +118,7 @@ impl Table {
         table.on_tail(Method::DELETE, "/v1/quotas/{prefix}", quotas::remove);
         table.on(Method::DELETE, "/v1/members/{id}", management::remove_member);
         table.on(Method::POST, "/v1/members/{id}/promote", management::promote);
+        table.on(Method::POST, "/v1/members/{id}/move", management::move_member);
         table
     }
 

@@ -44,6 +44,7 @@ fn pause_after(failures: u32, took: Duration) -> Duration {
 pub struct Peer {
     transport: Transport,
     target: NodeId,
+    /// Its address when Openraft asked for this connection.
     addr: String,
     append_purpose: Purpose,
     pace: Pace,
@@ -66,6 +67,11 @@ impl Peer {
         Self { transport, target, addr, append_purpose, pace, failed: Default::default(), conflicts, taken }
     }
 
+    /// Its address now: it may have moved.
+    fn addr(&self) -> String {
+        self.transport.route_to(self.target).unwrap_or_else(|| self.addr.clone())
+    }
+
     async fn call<Q: Message, A: Message>(
         &self,
         purpose: Purpose,
@@ -76,7 +82,7 @@ impl Peer {
     ) -> Result<A, RPCError<TypeConfig>> {
         let (transport, target, encoding) = (&self.transport, self.target, self.transport.encoding());
         let body = request.encode(encoding);
-        let answer = match transport.call(purpose, target, &self.addr, path, body, deadline).await {
+        let answer = match transport.call(purpose, target, &self.addr(), path, body, deadline).await {
             Ok(answer) => answer,
             Err(CallError::Timeout { after: timeout, .. }) => {
                 return Err(RPCError::Timeout(Timeout { action, id: transport.node_id(), target, timeout }));
@@ -141,7 +147,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.append_purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
-        let (addr, conflicts) = (self.addr.clone(), self.conflicts.clone());
+        let (addr, conflicts) = (self.addr(), self.conflicts.clone());
         let opening = append_stream::open(self.transport.clone(), self.target, addr, conflicts, input);
         Box::pin(async move { opening.await.map(|answers| answers as BoxStream<'s, _>) })
     }
@@ -171,9 +177,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (id, begun) = (snapshot.snapshot.id(), Instant::now());
         let mut cancel = pin!(cancel);
-        let (transport, target, pace) = (&self.transport, self.target, self.pace);
-        let sending =
-            snapshot_sender::send(transport, target, &self.addr, vote, snapshot, pace, cancel.as_mut());
+        let (transport, target, addr, pace) = (&self.transport, self.target, self.addr(), self.pace);
+        let sending = snapshot_sender::send(transport, target, &addr, vote, snapshot, pace, cancel.as_mut());
         let error = match sending.await {
             Err(error)
                 if !matches!(error, StreamingError::Closed(_)) && transport.contacts().reaches(target) =>

@@ -155,6 +155,8 @@ struct Inner {
     spare_key: OnceLock<String>,
     /// The runs of peers that have demanded a pass.
     runs: Mutex<BTreeMap<NodeId, String>>,
+    /// The addresses at which members are now.
+    routes: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl Transport {
@@ -173,6 +175,7 @@ impl Transport {
                 addr: OnceLock::new(),
                 spare_key: OnceLock::new(),
                 runs: Mutex::default(),
+                routes: Mutex::default(),
             }),
         }
     }
@@ -190,6 +193,17 @@ impl Transport {
             // Once, when the node starts.
             let _ = self.inner.addr.set(addr);
         }
+    }
+
+    /// Has Raft's messages go to these addresses from now on. Openraft keeps the address with which it
+    /// first called a member for as long as it leads.
+    pub fn route(&self, routes: BTreeMap<NodeId, String>) {
+        *self.inner.routes.lock() = routes;
+    }
+
+    /// The address to which Raft's messages for `target` go, if [`Self::route`] has named one.
+    pub(super) fn route_to(&self, target: NodeId) -> Option<String> {
+        self.inner.routes.lock().get(&target).cloned()
     }
 
     /// Goes by this key of the members, which comes out of the node's own folder, until the state has one.

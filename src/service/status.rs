@@ -22,6 +22,9 @@ pub struct MemberStatus {
     pub id: NodeId,
     /// The address at which peers reach it.
     pub addr: String,
+    /// The address to which it is to move; absent unless it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves_to: Option<String>,
     /// `voter` or `learner`.
     pub role: String,
     /// True if it leads.
@@ -156,6 +159,7 @@ impl Service {
         let answers =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
         let leader_id = self.consensus.readiness.leader().filter(|leader| answers(*leader));
+        let moving = self.members.pending_move();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
             let matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
@@ -167,6 +171,7 @@ impl Service {
             MemberStatus {
                 id: *id,
                 addr: addr.clone(),
+                moves_to: moving.as_ref().filter(|it| it.id == *id).map(|it| it.addr.clone()),
                 role: if voters.contains(id) { "voter" } else { "learner" }.to_owned(),
                 leader: leader_id == Some(*id),
                 reachable: status.is_some(),

@@ -19,7 +19,7 @@ use bytes::Bytes;
 pub use self::leases::{KEYS_IN_PART, MAX_LEASES_ENDED, granted};
 use self::leases::{grant, renew, revoke, tick};
 pub(super) use self::members::forget_cards;
-pub use self::members::{MemberCards, stored_cards};
+pub use self::members::{MemberCards, stored_cards, stored_move};
 use self::rules::change_rules;
 pub use self::rules::{Access, Login, rules_at, store_rules, stored_rules, with_rules};
 use self::tokens::carry_out_once;

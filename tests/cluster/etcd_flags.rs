@@ -185,6 +185,37 @@ async fn members_of_one_list_form_one_cluster_whoever_comes_late_or_forgets_all(
     assert_eq!(members[2].ended().await.signal(), Some(Signal::TERM.as_raw()));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_member_takes_others_in_once_its_new_url_is_known() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = Vec::from(["a", "b"].map(|name| Member::new(folder.path(), name)));
+    let first_url = members[0].peer_url.clone();
+    members[0].start(&format!("a={first_url}"), "new");
+    agreed(&members[..1]).await;
+    members[0].process.take().unwrap().kill().await.unwrap();
+    members[0].peer_url = format!("http://{}", free_addr());
+    let list = format!("a={},b={}", members[0].peer_url, members[1].peer_url);
+    members[0].start(&list, "new");
+
+    let list_call = json!({ "linearizable": true });
+    let listed =
+        eventually("it serves", async || members[0].ask("/v3/cluster/member/list", &list_call).await).await;
+    let urls = json!({ "peerURLs": [members[1].peer_url] });
+    let refusal = members[0].ask("/v3/cluster/member/add", &urls).await.unwrap_err();
+    assert!(refusal.contains("etcdctl member update"), "{refusal}");
+    let update = json!({ "ID": listed["members"][0]["ID"], "peerURLs": [members[0].peer_url] });
+    let updated = members[0].ask("/v3/cluster/member/update", &update).await.unwrap();
+    assert_eq!(updated["members"][0]["peerURLs"], update["peerURLs"]);
+
+    let refusal = members[0].ask("/v3/cluster/member/add", &json!({ "peerURLs": [first_url] })).await;
+    assert!(refusal.unwrap_err().contains("another port"), "it would have the same id");
+    members[0].ask("/v3/cluster/member/add", &urls).await.unwrap();
+    members[1].start(&list, "existing");
+    agreed(&members).await;
+    let pair = json!({ "key": "YQ==", "value": "Yg==" });
+    eventually("the new member reaches it", async || members[1].ask("/v3/kv/put", &pair).await).await;
+}
+
 /// Runs a command of `kvorum`, which has to succeed.
 async fn kvorum(words: &[&str]) {
     let done = Command::new(binary()).args(words).output().await.unwrap();

@@ -50,6 +50,7 @@ mod membership;
 #[cfg(test)]
 mod migrate;
 #[cfg(test)]
+mod moves;
 mod partition;
 #[cfg(test)]
 mod peers;

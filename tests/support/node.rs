@@ -111,6 +111,13 @@ impl TestNode {
         self.dir.join("data")
     }
 
+    /// Has it listen at `addr` from its next start on.
+    pub(crate) fn move_to(&mut self, addr: &str) {
+        (self.addr, self.advertised) = (addr.to_owned(), addr.to_owned());
+        self.options.http_addr = Some(addr.to_owned());
+        self.options.advertise_addr = Some(addr.to_owned());
+    }
+
     /// The options with which it starts the next time.
     pub(crate) fn options_mut(&mut self) -> &mut Options {
         &mut self.options

@@ -20,6 +20,7 @@ pub(crate) const MEMBER_HELP: &str = help!(
     "  kvorum member list
   kvorum member add 4 10.0.0.4:21001 --promote
   kvorum member replace 3 10.0.0.4:21001
+  kvorum member move 3 10.0.0.9:21001
   kvorum member remove 2
 
 A node joins as a learner, which receives all data and has no vote, and becomes a
@@ -35,6 +36,12 @@ it is interrupted, the learner goes on, and asks for its vote by itself; repeat 
 command to wait again."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");
+const MOVE_HELP: &str = help!(
+    "  kvorum member move 3 10.0.0.9:21001
+
+Then stop the node, and start it with its data folder at the new address. The old address
+counts until the node answers at the new one. Moving it to the old one calls the move off."
+);
 const REMOVE_HELP: &str = help!("  kvorum member remove 4\n  kvorum member remove 4 --force");
 pub(crate) const LEADER_HELP: &str = help!(
     "  kvorum leader transfer      to the member that has caught up best
@@ -92,6 +99,17 @@ pub enum MemberAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Give a member another address
+    #[command(after_help = MOVE_HELP)]
+    Move {
+        /// The member's id
+        id: u64,
+        /// Where the other nodes are to reach it
+        #[arg(value_name = "HOST:PORT")]
+        addr: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Take a member out
     #[command(after_help = REMOVE_HELP)]
     Remove {
@@ -111,6 +129,7 @@ impl MemberAction {
             Self::List { client }
             | Self::Add { client, .. }
             | Self::Promote { client, .. }
+            | Self::Move { client, .. }
             | Self::Remove { client, .. } => client,
             Self::Replace(args) => &args.client,
         }
@@ -197,6 +216,16 @@ pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), 
             client.client()?.promote(id).await?;
             io.done(&format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
         }
+        MemberAction::Move { id, addr, client } => {
+            let pending = client.client_within(ADD_TIMEOUT)?.move_member(id, &addr).await?;
+            let said = pending.as_ref().map_or_else(
+                || format!("node {id} is at {addr}"),
+                |why| {
+                    format!("node {id} moves to {addr} once it runs there with its data folder; so far {why}")
+                },
+            );
+            io.done(&said, &json!({ "id": id, "pending": pending }))
+        }
         MemberAction::Remove { id, force, client } => {
             client.client()?.remove(id, force).await?;
             io.done(&format!("node {id} is no member any more"), &json!({ "removed": id }))
@@ -213,7 +242,7 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let yes = |on: bool| if on { "yes" } else { "no" }.to_owned();
         vec![
             member.id.to_string(),
-            member.addr,
+            member.moves_to.map_or_else(|| member.addr.clone(), |new| format!("{} -> {new}", member.addr)),
             member.role.name().to_owned(),
             yes(member.leader),
             yes(member.reachable),

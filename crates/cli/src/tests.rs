@@ -79,6 +79,7 @@ const DOCUMENTED: &[&str] = &[
     "member replace 3 h:1",
     "member replace 3 h:1 --id 4 --force",
     "member promote 4",
+    "member move 4 h:1",
     "member remove 4 --force --cluster-secret s",
     "alarm list",
     "alarm disarm",

@@ -148,6 +148,9 @@ pub struct Member {
     pub id: u64,
     /// The address at which its peers reach it.
     pub addr: String,
+    /// The address to which it is to move, if it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves_to: Option<String>,
     /// Its role by the membership.
     pub role: MemberRole,
     /// True if it leads.
@@ -255,6 +258,18 @@ impl Client {
     /// Makes a learner a voter.
     pub async fn promote(&self, id: u64) -> Result<(), Error> {
         self.execute(&manage(Method::POST, format!("/v1/members/{id}/promote"))).await.map(drop)
+    }
+
+    /// Moves a member to `addr`, where its peers are to reach it, or calls its move off if it has that
+    /// address. Answers why it has not moved yet, or `None` if it has; the move goes on until the member runs
+    /// there.
+    pub async fn move_member(&self, id: u64, addr: &str) -> Result<Option<String>, Error> {
+        #[derive(Deserialize)]
+        struct Moved {
+            pending: Option<String>,
+        }
+        let call = manage(Method::POST, format!("/v1/members/{id}/move")).json(&json!({ "addr": addr }));
+        self.execute(&call).await?.json().map(|moved: Moved| moved.pending)
     }
 
     /// Takes a member out. `force` does so even where the cluster would warn.

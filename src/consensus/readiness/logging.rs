@@ -93,15 +93,10 @@ fn misplaced(membership: &StoredMembership, node: NodeId, advertised: &str) -> O
     if known == advertised {
         return None;
     }
-    let way_out = if membership.nodes().count() == 1 {
-        "or stop it and run `kvorum recover --data-dir DIR --yes`: as the only member it has the address of \
-         its next start then"
-    } else {
-        "or have a new node take its place: see \"Moving a node\" in docs/operations.md"
-    };
     Some(format!(
         "the cluster calls this node at {known}, and it was started at {advertised}; unless the first leads \
-         here too, no other node reaches this one: start it at {known}, {way_out}"
+         here too, no other node reaches this one: start it at {known}, or move it with `kvorum member move \
+         {node} {advertised}` or `etcdctl member update {node:x}`, if that is not done yet"
     ))
 }
 
@@ -139,12 +134,11 @@ mod tests {
 
     #[test]
     fn a_node_that_its_cluster_looks_for_elsewhere_is_told_so_with_the_way_out() {
-        for (ids, way_out) in [(1..=1, "kvorum recover"), (1..=3, "Moving a node")] {
-            let members = members(ids);
-            assert_eq!(misplaced(&members, 1, "10.0.0.1:21001"), None);
-            let advice = misplaced(&members, 1, "10.0.0.9:21001").unwrap();
-            assert!(advice.contains("start it at 10.0.0.1:21001") && advice.contains(way_out), "{advice}");
-            assert_eq!(misplaced(&members, 4, "10.0.0.4:21001"), None, "it is no member");
-        }
+        let members = members(1..=3);
+        assert_eq!(misplaced(&members, 1, "10.0.0.1:21001"), None);
+        let advice = misplaced(&members, 1, "10.0.0.9:21001").unwrap();
+        assert!(advice.contains("start it at 10.0.0.1:21001"), "{advice}");
+        assert!(advice.contains("`kvorum member move 1 10.0.0.9:21001`"), "{advice}");
+        assert_eq!(misplaced(&members, 4, "10.0.0.4:21001"), None, "it is no member");
     }
 }

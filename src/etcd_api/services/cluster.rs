@@ -252,18 +252,13 @@ impl Cluster for Services {
         if members.iter().any(|member| member.id != id && member.addr == addr) {
             return Err(peer_url_exists());
         }
-        if known.addr != addr && !known.is_awaited() {
-            return Err(Status::unimplemented(
-                "etcdserver: a member that has started keeps its URL; remove it, and add one with the new URL",
-            ));
-        }
-        let members = if known.addr == addr {
-            members
+        let updated = if known.is_awaited() {
+            caller.await_elsewhere(id, peer_ur_ls.first().map_or("", |url| url.trim())).await
         } else {
-            let url = peer_ur_ls.first().map_or("", |url| url.trim());
-            caller.await_elsewhere(id, url).await.map_err(|error| refused(&error, bad_urls))?;
-            caller.member_list(Consistency::Linearizable).await?
+            caller.move_member(id, addr).await.map(drop)
         };
+        updated.map_err(|error| refused(&error, bad_urls))?;
+        let members = caller.member_list(Consistency::Linearizable).await?;
         let members = members.into_iter().map(|it| member(&caller, it)).collect();
         Ok(Response::new(pb::MemberUpdateResponse { header: Some(header(&self.context)), members }))
     }

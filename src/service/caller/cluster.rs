@@ -8,7 +8,7 @@ use super::Caller;
 use crate::NodeId;
 use crate::access::{Author, Request};
 use crate::backups::revision_times::unix_ms;
-use crate::command::{Command, MemberCard, MemberChange, OutcomeResult, Write, member_id};
+use crate::command::{Command, MemberCard, MemberChange, MemberMove, OutcomeResult, Write, member_id};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::edge::gate::CallPermit;
@@ -103,6 +103,22 @@ impl Caller {
     pub async fn replace_member(&self, id: NodeId, successor: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
         self.service.members.remove_member(id, Some(successor), force, self.patience()).await
+    }
+
+    /// Moves member `id` to `addr`, or calls its move off if that is the address which it has. Answers why it
+    /// has not moved yet, or `None` if it has; the move goes on until the member runs there.
+    ///
+    /// # Errors
+    /// When it is no member, the address is another member's, or another member is moving.
+    pub async fn move_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
+        let _place = self.may_change_members().await?;
+        self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
+        let (members, wanted) = (&self.service.members, MemberMove { id, addr });
+        if let Some(change) = members.plan_move(&wanted)? {
+            self.write_card(change).await?;
+            tracing::info!(node = id, addr = wanted.addr, "a member is to be called at this address");
+        }
+        members.await_move(&wanted, self.patience()).await
     }
 
     /// Hands leadership over, to a voter that suits if none is named; answers the new leader.
@@ -255,6 +271,13 @@ impl Caller {
         }
         let peer_urls = vec![url.to_owned()];
         let id = member_id(&peer_urls);
+        if self.service.consensus.view().membership.get_node(&id).is_some() {
+            let message = format!(
+                "a member's id comes of its first peer URL, and member {id:x} began at {url}; give the new one another port or a name"
+            );
+            return Err(Error::Conflict { code: "node_id_in_use", message });
+        }
+        self.service.members.require_own_addr().await?;
         let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
         self.write_card(MemberChange::Write { id, card: card.clone() }).await?;
         tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");

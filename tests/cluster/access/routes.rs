@@ -61,12 +61,13 @@ const KEYED: [&str; 16] = [
 ];
 
 /// The calls that need the role `root`.
-const ROOT: [&str; 15] = [
+const ROOT: [&str; 16] = [
     "POST /init",
     "POST /add-learner",
     "POST /change-membership",
     "POST /v1/members",
     "POST /v1/members/{id}/promote",
+    "POST /v1/members/{id}/move",
     "DELETE /v1/members/{id}",
     "POST /v1/leader/transfer",
     "POST /v1/snapshot",
@@ -93,6 +94,7 @@ fn body(call: &str) -> Value {
         "POST /add-learner" => json!([9, "127.0.0.1:9"]),
         "POST /change-membership" => json!([1]),
         "POST /v1/members" => json!({"id": 9, "addr": "127.0.0.1:9"}),
+        "POST /v1/members/{id}/move" => json!({"addr": "127.0.0.1:9"}),
         "POST /v1/leader/transfer" => json!({"to": 99}),
         _ => Value::Null,
     }

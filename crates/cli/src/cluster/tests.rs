@@ -21,7 +21,13 @@ async fn run(steps: Vec<Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
 
 #[tokio::test]
 async fn commands_send_one_call_each_and_confirm_it() {
-    let cases: [(&[&str], &str, &str, &str); 4] = [
+    let cases: [(&[&str], &str, &str, &str); 5] = [
+        (
+            &["member", "move", "4", "h:1"],
+            r#"{"id":4,"pending":"no node answers at h:1"}"#,
+            r#"POST /v1/members/4/move {"addr":"h:1"}"#,
+            "node 4 moves to h:1 once it runs there with its data folder; so far no node answers at h:1\n",
+        ),
         (
             &["member", "promote", "4"],
             r#"{"id":4,"role":"voter"}"#,

@@ -1,7 +1,7 @@
 //! The cards of members, which last until they are changed or the state is another cluster's.
 
 use super::*;
-use crate::command::{MemberCard, MemberChange};
+use crate::command::{MemberCard, MemberChange, MemberMove};
 
 fn card(name: &str) -> MemberCard {
     let url = format!("http://{name}:2380");
@@ -29,4 +29,21 @@ fn cards_change_one_by_one_also_within_a_batch_and_take_no_revision() {
     forget_cards(&mut session);
     session.commit().unwrap();
     assert!(cards(&machine).is_empty());
+}
+
+#[test]
+fn of_two_moves_that_are_announced_at_once_the_first_counts() {
+    let mut machine = Machine::new();
+    let of = |id| Some(MemberMove { id, addr: "b:1".to_owned() });
+    let change = |expected, next| Command::of(Write::Member(MemberChange::Move { expected, next })).encode();
+    machine.batch(&[change(None, of(1)), change(None, of(2)), change(of(2), None)]);
+    machine.restart();
+    assert_eq!(stored_move(machine.store()).unwrap(), of(1));
+    machine.batch(&[change(of(1), None), change(None, of(2))]);
+    assert_eq!(stored_move(machine.store()).unwrap(), of(2));
+
+    let mut session = machine.store().begin();
+    forget_cards(&mut session);
+    session.commit().unwrap();
+    assert_eq!(stored_move(machine.store()).unwrap(), None);
 }
