@@ -4,7 +4,7 @@
 #
 #   tests/etcd/compare.sh BINARY [3.4|3.5] [--by-flags]
 #
-# The version is that of the etcd and of the etcdctl; 3.4 is Debian's. BINARY may be
+# The version is that of the etcd and of the etcdctl, which lib.sh installs. BINARY may be
 # etcd-3.4 or etcd-3.5 instead, to see how two versions of etcd differ. What may
 # differ is listed, with the reason, in expected-differences.txt.
 #
@@ -82,7 +82,11 @@ else
     start_cluster here "$BINARY" $((BASE_PORT + 30)) 3 "${flags[@]}"
     told=(RESTORE_ETCD="$(etcd_of "$VERSION" etcd)")
 fi
-apart transcribe etcd "$BASE_PORT" "${told[@]}"
+# A member of etcd 3.5 may refuse a token that another has only just given out. Kvorum's must take it.
+for_etcd=()
+[[ $VERSION == 3.4 ]] || for_etcd=(LOGINS_AT_ONE=1)
+[[ $BINARY != etcd-* ]] || told+=("${for_etcd[@]}")
+apart transcribe etcd "$BASE_PORT" "${told[@]}" "${for_etcd[@]}"
 apart transcribe here $((BASE_PORT + 30)) "${told[@]}"
 ended=0
 settle || ended=$?

@@ -15,7 +15,8 @@
 # that is started on the restored snapshot, with the port RESTORE_PORT and the next.
 # LONG=1 adds `check perf`, which takes a minute. GROUPS_OF_CALLS names the functions to run,
 # if not all that need no TLS. TLS names the folder of the certificates, if the servers want one: that
-# of nobody is shown, whose common name is no user's.
+# of nobody is shown, whose common name is no user's. LOGINS_AT_ONE=1 sends the calls that log in to the
+# first endpoint alone.
 set -euo pipefail
 
 # shellcheck source=tests/etcd/lib.sh
@@ -388,6 +389,7 @@ watches() {
     quiet del i/2
     # Two watchers of one client answer in either order.
     await 'watch: interactive' has_lines_of_events interactive 22
+    await 'watch: interactive, progress' tells_progress interactive "$input"
     exec {input}>&-
     await 'watch: interactive, the end of the input' has_ended interactive
     # When progress is told, and to how many of the watchers, is a matter of time.
@@ -413,7 +415,14 @@ sees_a_put() {
 }
 
 has_lines_of_events() {
-    (($(grep -vc '^progress notify' "$ETCD_WORK/$1.out") >= $2)) && has_line "$1" 'progress notify'
+    (($(grep -vc '^progress notify' "$ETCD_WORK/$1.out") >= $2))
+}
+
+# tells_progress NAME INPUT: asks again, as later releases of etcd drop a request while a watcher catches up.
+tells_progress() {
+    has_line "$1" 'progress notify' && return
+    printf 'progress\n' >&"$2"
+    return 1
 }
 
 leases() {

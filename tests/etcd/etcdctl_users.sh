@@ -78,6 +78,7 @@ roles() {
 
 authentication() {
     local ann=(--user ann:changed) root=(--user root:pass)
+    [[ -z ${LOGINS_AT_ONE-} ]] || local ENDPOINTS=$ONE
     section 'authentication'
     quiet put mine/1 one
     quiet put other one
@@ -142,6 +143,8 @@ authentication() {
 # Needs servers that take the common name in a certificate for that of a user.
 certificates() {
     local root=(--user root:pass)
+    # shellcheck disable=SC2034  # read by ctl
+    [[ -z ${LOGINS_AT_ONE-} ]] || local ENDPOINTS=$ONE
     section 'certificates'
     quiet put mine/1 one
     quiet put other one
