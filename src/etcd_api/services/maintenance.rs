@@ -95,9 +95,10 @@ fn quota(used: u64, free: u64, reserve: u64) -> i64 {
     size(used.saturating_add(free.saturating_sub(reserve)))
 }
 
-/// The 32 bits that etcd's answers have room for.
+/// The 32 bits that etcd's answers have room for. They are never zero, as those of an empty store would be,
+/// because JSON leaves a zero out.
 fn fold(hash: u64) -> u32 {
-    (hash ^ (hash >> 32)) as u32
+    ((hash ^ (hash >> 32)) as u32).max(1)
 }
 
 #[tonic::async_trait]
@@ -271,9 +272,10 @@ mod tests {
     }
 
     #[test]
-    fn both_halves_of_a_hash_count() {
-        assert_eq!(fold(0x0000_0001_0000_0000), 1);
-        assert_eq!(fold(0x0000_0000_0000_0001), 1);
+    fn both_halves_of_a_hash_count_and_it_is_never_zero() {
+        assert_eq!(fold(0x0000_0002_0000_0000), 2);
+        assert_eq!(fold(0x0000_0000_0000_0002), 2);
+        assert_eq!(fold(0), 1);
         assert_eq!(fold(0xffff_ffff_0000_0000), u32::MAX);
     }
 }

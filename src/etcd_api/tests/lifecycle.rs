@@ -48,7 +48,7 @@ async fn grpc_and_json_share_a_port() {
     let unknown = fixture.call("GET", "/v2/keys", "").await;
     assert_eq!(
         (unknown.status, unknown.body.as_str()),
-        (404, r#"{"error":"Not Found","code":5,"message":"Not Found","details":[]}"#)
+        (404, r#"{"error":"Not Found","message":"Not Found","code":5}"#)
     );
 }
 

@@ -9,13 +9,12 @@ use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
 /// The error of a call, with the names that clients of etcd's gateway look for: older ones
-/// read `error`, newer ones `message`.
+/// read `error`, newer ones `message`. The order is that of etcd 3.4, for scripts that compare text.
 #[derive(Serialize)]
 struct ErrorBody<'a> {
     error: &'a str,
-    code: i32,
     message: &'a str,
-    details: [(); 0],
+    code: i32,
 }
 
 /// The error that ends a stream, again with the names of all versions.
@@ -50,7 +49,7 @@ pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
 /// The answer to a call that failed.
 pub fn failed(status: &Status) -> Response<Body> {
     let message = status.message();
-    let body = ErrorBody { error: message, code: status.code().into(), message, details: [] };
+    let body = ErrorBody { error: message, message, code: status.code().into() };
     json(http_status(status.code()), written(&body))
 }
 

@@ -229,7 +229,7 @@ async fn call(path: &str, body: &str) -> (StatusCode, Value) {
 }
 
 fn error(code: i32, message: &str) -> Value {
-    json!({"error": message, "code": code, "message": message, "details": []})
+    json!({"error": message, "code": code, "message": message})
 }
 
 /// The next line, which must come as a piece of its own.
