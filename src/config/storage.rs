@@ -6,7 +6,7 @@ use super::named::HOUR_MS;
 use super::{ByteSize, ConfigError, KeptHistory, Options, named};
 
 /// Smallest bound on the state, which takes a little without any key too.
-pub const LEAST_QUOTA_BYTES: u64 = 16 << 20;
+pub const LEAST_QUOTA_BYTES: u64 = 4 << 10;
 
 /// The room that a node has for its data, and how often it looks after that.
 #[derive(Debug, Clone, PartialEq, Eq)]

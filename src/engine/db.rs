@@ -319,6 +319,21 @@ impl Db {
         self.families.iter().map(kept).sum::<u64>() + self.sum_property(CUR_SIZE_ALL_MEM_TABLES)
     }
 
+    /// The bytes of all keys and values outside the family `apart`, counted by reading them; `None` if there
+    /// are more than `most`, or if they can't be read.
+    pub fn counted_bytes(&self, most: u64, apart: &str) -> Option<u64> {
+        let mut bytes = 0;
+        for family in self.families.iter().filter(|family| **family != apart) {
+            let mut cursor = self.cursor(self.family(family), Scan::default());
+            cursor.first().ok()?;
+            while let Some((key, value)) = cursor.entry() {
+                bytes = Some(bytes + (key.len() + value.len()) as u64).filter(|bytes| *bytes <= most)?;
+                cursor.step().ok()?;
+            }
+        }
+        Some(bytes)
+    }
+
     /// Roughly how many keys a family holds.
     pub fn approximate_keys(&self, family: Family<'_>) -> u64 {
         self.property(family, ESTIMATE_NUM_KEYS)

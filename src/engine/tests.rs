@@ -24,6 +24,18 @@ fn append(db: &Db, indexes: std::ops::Range<u64>) -> Batch {
     batch
 }
 
+#[test]
+fn counted_bytes_are_those_of_what_is_left_in_all_families_up_to_a_bound() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = open(dir.path(), Journal::Own);
+    let mut batch = append(&db, 0..3);
+    batch.delete(db.family("log"), &1_u64.to_be_bytes());
+    batch.put(db.family("cells"), b"k", b"v");
+    db.write(batch).unwrap();
+    assert_eq!((db.counted_bytes(32, ""), db.counted_bytes(31, "")), (Some(2 * (8 + 7) + 2), None));
+    assert_eq!(db.counted_bytes(32, "log"), Some(2));
+}
+
 fn indexes(db: &Db, scan: Scan) -> Vec<u64> {
     let mut cursor = db.cursor(db.family("log"), scan);
     let mut found = Vec::new();

@@ -191,8 +191,13 @@ impl Store {
 
     /// Roughly the bytes that its data takes: keys, values and the past that was not compacted. Files that
     /// only wait to be merged don't count, so that this shrinks with deletions and a compaction alone.
-    pub fn kept_bytes(&self) -> u64 {
-        self.shared.db.kept_bytes()
+    ///
+    /// With `counted_up_to` the answer is exact as long as it is no larger, at the cost of reading that much.
+    pub fn kept_bytes(&self, counted_up_to: Option<u64>) -> u64 {
+        let db = &self.shared.db;
+        let Some(most) = counted_up_to else { return db.kept_bytes() };
+        // Idempotency keys go only with further writes, so they could keep an alarm raised for good.
+        db.counted_bytes(most, schema::DEDUP).unwrap_or_else(|| db.kept_bytes().max(most))
     }
 
     /// Roughly how many keys there are.

@@ -186,12 +186,14 @@ pub struct Allowance {
     most: u64,
     /// The bytes that it took at the last look.
     used: AtomicU64,
+    /// The moment of that look.
+    looked: parking_lot::Mutex<Option<tokio::time::Instant>>,
 }
 
 impl Allowance {
     /// Lets it take `most` bytes, or all that there is if that is zero.
     pub fn of(most: u64) -> Self {
-        Self { most, used: AtomicU64::new(0) }
+        Self { most, used: AtomicU64::new(0), looked: parking_lot::Mutex::default() }
     }
 
     /// Takes note of the bytes that it takes now, which are asked for only if they have a bound.
@@ -199,6 +201,16 @@ impl Allowance {
         if self.most > 0 {
             self.used.store(used(), Ordering::Relaxed);
         }
+    }
+
+    /// Whether `pause` has passed since this last said so.
+    pub fn is_due(&self, pause: std::time::Duration) -> bool {
+        let mut looked = self.looked.lock();
+        let is_due = looked.is_none_or(|at| at.elapsed() >= pause);
+        if is_due {
+            *looked = Some(tokio::time::Instant::now());
+        }
+        is_due
     }
 
     /// The bytes that it took at the last look, and the most; `None` without a bound.

@@ -11,7 +11,8 @@
 //!
 //! `quota_bytes` counts the state as it is once files are merged (`Db::kept_bytes`): an operator can delete
 //! and compact but not hurry RocksDB, and files that come and go would have the alarm flap. An eighth lies
-//! between raising and disarming.
+//! between raising and disarming. That estimate is some megabytes off, so against a quota below
+//! `SMALL_QUOTA`, with which people try their runbooks, the records themselves are counted.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -35,6 +36,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 /// The same before a quota is used up, which does no harm if it is noticed late.
 const SHORTEST_PAUSE_OF_QUOTA: Duration = Duration::from_millis(100);
+/// Quotas below this are checked by reading the whole state, and therefore without haste.
+const SMALL_QUOTA: u64 = 16 << 20;
 /// More bytes than any disk writes in a second.
 const FASTEST_DISK: u64 = 2 << 30;
 /// How long a member may be silent before its alarm counts no more. When it is back, it
@@ -104,9 +107,14 @@ impl Upkeep {
     async fn look_at_space(&self) {
         let (space, allowance) = (Arc::clone(&self.node.space), Arc::clone(&self.allowance));
         let store = self.node.store.clone();
+        let counted_up_to = self.has_small_quota().then_some(SMALL_QUOTA);
+        // Counting reads the whole state, and a disk that is nearly full is looked at much more often.
+        let is_due = counted_up_to.is_none() || allowance.is_due(LONGEST_PAUSE / 2);
         // Some file systems take their time.
         let looked = tasks::spawn_blocking(move || {
-            allowance.look(|| store.store().kept_bytes());
+            if is_due {
+                allowance.look(|| store.store().kept_bytes(counted_up_to));
+            }
             space.look()?;
             space.keep_ballast()
         });
@@ -115,11 +123,16 @@ impl Upkeep {
         }
     }
 
+    fn has_small_quota(&self) -> bool {
+        self.allowance.read().is_some_and(|(_, most)| most < SMALL_QUOTA)
+    }
+
     /// How long it can't possibly be time for the alarm.
     fn pause_of_space(&self) -> Duration {
         let space = &self.node.space;
         let on_disk = space.room().free.checked_sub(space.reserve());
         let of_quota = self.allowance.read().and_then(|(used, most)| most.checked_sub(used));
+        let of_quota = of_quota.filter(|_| !self.has_small_quota());
         pause_before(on_disk, SHORTEST_PAUSE).min(pause_before(of_quota, SHORTEST_PAUSE_OF_QUOTA))
     }
 

@@ -604,6 +604,37 @@ async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_tiny_quota_is_used_up_by_history_and_freed_by_a_compaction() {
+    const QUOTA: i64 = 16 << 10;
+    let builder = with_grpc().options(|options| options.quota_bytes = Some(ByteSize(QUOTA as u64)));
+    let cluster = builder.form(1).await;
+    let client = maintenance_client(&cluster, 1).await;
+    let mut keys = KvClient::new(channel(&cluster, 1).await);
+    let put = pb::PutRequest { key: "k".into(), value: vec![7; 1 << 10].into(), ..pb::PutRequest::default() };
+    let status_with = async |alarms: usize| {
+        eventually("the alarm follows the size", async || {
+            let status = client.clone().status(pb::StatusRequest {}).await.unwrap().into_inner();
+            if status.errors.len() == alarms { Ok(status) } else { Err(format!("{status:?}")) }
+        })
+        .await
+    };
+
+    // The last of these may be refused already.
+    for _ in 0..20 {
+        let _ = keys.put(put.clone()).await;
+    }
+    let full = status_with(1).await;
+    assert!((QUOTA..4 * QUOTA).contains(&full.db_size), "{full:?}");
+    let no_space = "etcdserver: mvcc: database space exceeded";
+    assert_refused(keys.put(put.clone()).await, Code::ResourceExhausted, no_space);
+
+    let revision = full.header.unwrap().revision;
+    keys.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    status_with(0).await;
+    keys.put(put).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn downgrades_are_told_as_by_an_etcd_without_any() {
     let cluster = with_grpc().form(1).await;
     let mut client = maintenance_client(&cluster, 1).await;

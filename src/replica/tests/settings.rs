@@ -72,8 +72,8 @@ fn suited(mut numbers: Numbers) -> Numbers {
     let inflight = at(&numbers, "max_inflight_bytes").max(request);
     numbers.extend([("election_timeout_min_ms", min), ("election_timeout_max_ms", max)]);
     numbers.extend([("max_request_bytes", request), ("max_inflight_bytes", inflight)]);
-    if (1..16 << 20).contains(&at(&numbers, "quota_bytes")) {
-        numbers.insert("quota_bytes", 16 << 20);
+    if (1..4 << 10).contains(&at(&numbers, "quota_bytes")) {
+        numbers.insert("quota_bytes", 4 << 10);
     }
     if at(&numbers, "max_user_inflight_bytes") > 0 {
         let share = at(&numbers, "max_user_inflight_bytes").max(request);
