@@ -208,8 +208,8 @@ end_all() {
     ) >/dev/null 2>&1 &
     late=$!
     for pid in "${GROUPS_APART[@]}"; do wait "$pid" 2>/dev/null || true; done
-    kill "$late" 2>/dev/null || true
-    wait "$late" 2>/dev/null || true
+    # Asked to end right after its start, it would still have this script's traps, and clean up.
+    { kill -9 "$late" && wait "$late"; } 2>/dev/null || true
     for pid in "${PIDS[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
     for pid in "${PIDS[@]}"; do wait "$pid" 2>/dev/null || true; done
     PIDS=() GROUPS_APART=()
