@@ -162,9 +162,8 @@ impl Links {
             self.all().map(|tls| (vec![party(tls)], tls.refused_files())).collect();
         let help = "Times that certificate files had changed and could not be used";
         out.counters("tls_files_refused", help, refused);
-        let causes = self.refusals.counts();
-        let causes =
-            causes.into_iter().map(|(cause, count)| (vec![("cause", cause.name().to_owned())], count));
+        let causes = self.refusals.counts_by_name();
+        let causes = causes.into_iter().map(|(cause, count)| (vec![("cause", cause.to_owned())], count));
         out.counters("tls_connections_refused", "Connections that failed in their handshake", causes);
     }
 }

@@ -10,6 +10,8 @@ use rustls::{AlertDescription, CertificateError, ClientConnection, InvalidMessag
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::{Flaw, Usage};
+
 /// How long a server may take to answer a greeting.
 const GREETING: Duration = Duration::from_secs(1);
 const DAY: u64 = 24 * 60 * 60;
@@ -96,6 +98,9 @@ impl From<&rustls::Error> for Fault {
 impl Fault {
     #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
     fn of_server(error: &CertificateError) -> Self {
+        if let Some(flaw) = Flaw::of(error) {
+            return Self::Other(flaw.explain(Usage::Server));
+        }
         match error {
             // Another authority of the same name has other keys.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownAuthority,
@@ -149,8 +154,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 /// The hosts among the names of a certificate, as an error of the library has them.
 pub fn plain_names(presented: &[String]) -> String {
-    let names: Vec<_> = presented.iter().filter_map(|name| plain_name(name)).collect();
-    if names.is_empty() { "no host at all".to_owned() } else { names.join(", ") }
+    presented.iter().filter_map(|name| plain_name(name)).collect::<Vec<_>>().join(", ")
 }
 
 /// The host in `DnsName("kv1")` or `IpAddress(10.0.0.1)`; other names are of no help here.

@@ -5,12 +5,15 @@
 //! the same [`Fault`]s. Cryptography is ring's, whatever else a program has installed, and the
 //! system's authorities are looked for only if a client needs them.
 //!
-//! Nodes, which are clients of each other, share the [`provider`], [`AnyServer`] and [`plain_names`].
+//! Nodes, which are clients of each other, share the [`provider`], [`Trusted`], [`AnyServer`], [`Flaw`] and
+//! [`plain_names`].
 
 mod fault;
+mod flaw;
 #[cfg(feature = "options")]
 mod options;
 mod shown;
+mod trusted;
 mod verifier;
 
 use std::io;
@@ -23,8 +26,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
 pub use fault::{Fault, plain_names, speaks_tls};
+pub use flaw::Flaw;
 #[cfg(feature = "options")]
 pub use options::Options;
+pub use trusted::{Trusted, Usage};
 pub use verifier::AnyServer;
 
 use crate::shown::Shown;
@@ -79,7 +84,7 @@ impl Tls {
         Self::default()
     }
 
-    /// Trusts the authorities whose certificates are in this file, and no others.
+    /// Trusts the certificates in this file and those that its authorities have signed, and no others.
     #[must_use]
     pub fn ca(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca = Some(file.into());
@@ -112,7 +117,7 @@ impl Tls {
         let config = if self.trusts_anybody {
             config.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer::new(&provider)))
         } else {
-            config.with_root_certificates(self.authorities()?)
+            config.dangerous().with_custom_certificate_verifier(Arc::new(self.trusted()?))
         };
         let mut config = match &self.certificate {
             Some((certificate, key)) => {
@@ -124,18 +129,16 @@ impl Tls {
         Ok(config)
     }
 
-    fn authorities(&self) -> Result<RootCertStore, Error> {
-        let mut store = RootCertStore::empty();
+    fn trusted(&self) -> Result<Trusted, Error> {
         let Some(path) = &self.ca else {
+            let mut found = rustls_native_certs::load_native_certs().certs;
             // Those that can't be read are as good as none.
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            return if store.is_empty() { Err(Error::NoAuthority) } else { Ok(store) };
+            found.retain(|certificate| Trusted::new(vec![certificate.clone()]).is_ok());
+            let trusted = Trusted::new(found).ok().filter(|trusted| !trusted.subjects().is_empty());
+            return trusted.ok_or(Error::NoAuthority);
         };
-        for certificate in certificates("the authorities' certificates", path)? {
-            let missing = |_| Error::Missing { what: "certificate of an authority", path: path.clone() };
-            store.add(certificate).map_err(missing)?;
-        }
-        Ok(store)
+        Trusted::new(certificates("the authorities' certificates", path)?)
+            .map_err(|_| Error::Missing { what: "certificate of an authority", path: path.clone() })
     }
 }
 

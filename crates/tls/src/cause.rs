@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use kvorum_client_tls::{Flaw, Usage};
 use rustls::{AlertDescription, CertificateError, Error};
 
 use crate::tls::Settings;
@@ -28,6 +29,8 @@ pub enum Cause {
     Name,
     /// Its certificate is made for something else.
     Purpose,
+    /// Its certificate was made wrongly.
+    Flawed(Flaw),
     /// Its certificate can't be read.
     Unreadable,
     /// The list of revoked certificates does not come from its authority.
@@ -63,6 +66,7 @@ impl Cause {
             Self::Revoked => "revoked",
             Self::Name => "name",
             Self::Purpose => "purpose",
+            Self::Flawed(_) => "flawed",
             Self::Unreadable => "unreadable",
             Self::List => "revocation_list",
             Self::OwnExpired => "own_expired",
@@ -95,6 +99,9 @@ impl Cause {
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add others, which are told alike")]
     fn of_certificate(error: &CertificateError) -> Self {
+        if let Some(flaw) = Flaw::of(error) {
+            return Self::Flawed(flaw);
+        }
         match error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownAuthority,
             CertificateError::Expired
@@ -132,6 +139,10 @@ impl Cause {
                 "its certificate is not made for members, who need the usages serverAuth and clientAuth"
             }
             Self::Purpose => "its certificate is not made for clients, who need the usage clientAuth",
+            Self::Flawed(flaw) => {
+                let is_member = settings.is_some_and(|settings| settings.are_members);
+                return flaw.explain(if is_member { Usage::Server } else { Usage::Client });
+            }
             Self::Unreadable => "its certificate can't be read",
             Self::List => {
                 "the list of revoked certificates bears the name of its authority and another signature; have the \

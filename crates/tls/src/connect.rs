@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_client_tls::plain_names;
+use kvorum_client_tls::{Flaw, plain_names};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::net::TcpStream;
@@ -160,7 +160,7 @@ fn explain(error: &io::Error, tls: Option<&Tls>, host: &str) -> String {
         (Some(Error::AlertReceived(alert)), _) => explain_alert(*alert)
             .map_or_else(|| format!("it ended the handshake ({alert:?}); its log says why"), str::to_owned),
         (Some(Error::InvalidCertificate(wrong)), Some(settings)) => match wrong {
-            CertificateError::NotValidForNameContext { presented, .. } => {
+            CertificateError::NotValidForNameContext { presented, .. } if Flaw::of(wrong).is_none() => {
                 let names = plain_names(presented);
                 format!(
                     "its certificate is for {names} and not for {host}; give it one for {host}, or have it \

@@ -6,12 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::RootCertStore;
+use kvorum_client_tls::{Flaw, Trusted, Usage};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
 use x509_parser::revocation_list::CertificateRevocationList;
 
 /// Why files can't be used. Each message names the file and says what to do.
@@ -181,13 +181,13 @@ impl Expiry {
 pub(crate) struct Material {
     /// The certificate with its chain, and the key.
     pub(crate) own: Arc<CertifiedKey>,
-    /// The authorities that are believed.
-    pub(crate) authorities: Arc<RootCertStore>,
+    /// The certificates that are believed.
+    pub(crate) trusted: Arc<Trusted>,
     pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
     /// The first end of each owner's certificates.
     pub(crate) expiries: Vec<Expiry>,
     /// Why others will not accept the node's own certificate, if they won't.
-    pub(crate) doubt: Option<&'static str>,
+    pub(crate) doubt: Option<String>,
 }
 
 impl Material {
@@ -199,31 +199,28 @@ impl Material {
         })?;
         let key = provider.key_provider.load_private_key(key);
         let own = CertifiedKey::new(chain, key.map_err(|error| Error::unusable(&files.key, &error))?);
+        let own_end = end_of(&files.certificate, &own.cert)?;
+        let doubt = doubt(&files.certificate, &own.cert, own_end)?;
         if own.keys_match().is_err() {
             return Err(Error::OtherKey { key: files.key.clone(), certificate: files.certificate.clone() });
         }
-        let own_end = end_of(&files.certificate, &own.cert)?;
-        let doubt = doubt(&files.certificate, &own.cert, own_end)?;
         let mut expiries = vec![Expiry { owner: Owner::Node, at: own_end }];
-        let mut authorities = RootCertStore::empty();
-        if let Some((path, text)) = files.authorities.as_deref().zip(contents.authorities.as_deref()) {
-            let found = certificates(path, text)?;
-            expiries.push(Expiry { owner: Owner::Authority, at: end_of(path, &found)? });
-            for certificate in found {
-                authorities.add(certificate).map_err(|error| Error::unusable(path, &error))?;
+        let (path, found) = match files.authorities.as_deref().zip(contents.authorities.as_deref()) {
+            Some((path, text)) => {
+                let found = certificates(path, text)?;
+                expiries.push(Expiry { owner: Owner::Authority, at: end_of(path, &found)? });
+                (path, found)
             }
-        } else {
             // Members have certificates of the same issuers.
-            for certificate in &own.cert {
-                let added = authorities.add(certificate.clone());
-                added.map_err(|error| Error::unusable(&files.certificate, &error))?;
-            }
-        }
-        let revoked = match files.revoked.as_deref().zip(contents.revoked.as_deref()) {
-            Some((path, text)) => revocations(path, text)?,
-            None => Vec::new(),
+            None => (files.certificate.as_path(), own.cert.clone()),
         };
-        Ok(Self { own: Arc::new(own), authorities: Arc::new(authorities), revoked, expiries, doubt })
+        let mut trusted = Trusted::new(found).map_err(|error| Error::unusable(path, &error))?;
+        let mut revoked = Vec::new();
+        if let Some((path, text)) = files.revoked.as_deref().zip(contents.revoked.as_deref()) {
+            revoked = revocations(path, text)?;
+            trusted = trusted.revoking(&revoked).map_err(|error| Error::unusable(path, &error))?;
+        }
+        Ok(Self { own: Arc::new(own), trusted: Arc::new(trusted), revoked, expiries, doubt })
     }
 }
 
@@ -263,20 +260,27 @@ fn made_at(path: &Path, list: &[u8]) -> Result<i64, Error> {
 }
 
 /// Why others will not accept a server with this chain of certificates, of which the first ends at `end`.
-fn doubt(path: &Path, chain: &[CertificateDer<'_>], end: i64) -> Result<Option<&'static str>, Error> {
+fn doubt(path: &Path, chain: &[CertificateDer<'_>], end: i64) -> Result<Option<String>, Error> {
     let now = i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX);
     if end <= now {
-        return Ok(Some("it has expired"));
+        return Ok(Some("it has expired".to_owned()));
     }
     let Some(own) = chain.first() else { return Ok(None) };
     let unusable = |error: &dyn ToString| Error::unusable(path, &error.to_string());
     let (_, own) = X509Certificate::from_der(own).map_err(|error| unusable(&error))?;
+    if own.version() == X509Version::V1 {
+        return Err(unusable(&Flaw::Version1.explain(Usage::Server)));
+    }
     if own.validity().not_before.timestamp() > now {
-        return Ok(Some("it is not valid yet; compare the clocks"));
+        return Ok(Some("it is not valid yet; compare the clocks".to_owned()));
     }
     let usage = own.extended_key_usage().map_err(|error| unusable(&error))?;
     let serves = usage.is_none_or(|usage| usage.value.server_auth || usage.value.any);
-    Ok((!serves).then_some("it is not made for servers, which need the usage serverAuth"))
+    if !serves {
+        return Ok(Some("it is not made for servers, which need the usage serverAuth".to_owned()));
+    }
+    let hosts = own.subject_alternative_name().map_err(|error| unusable(&error))?;
+    Ok(hosts.is_none().then(|| Flaw::NoHost.explain(Usage::Server)))
 }
 
 /// When the first of the certificates ends.

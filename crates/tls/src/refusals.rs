@@ -29,6 +29,15 @@ impl Refusals {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone().into_iter().collect()
     }
 
+    /// The same by [`Cause::name`], which several causes may share.
+    pub fn counts_by_name(&self) -> BTreeMap<&'static str, u64> {
+        let mut named = BTreeMap::new();
+        for (cause, count) in self.counts() {
+            *named.entry(cause.name()).or_default() += count;
+        }
+        named
+    }
+
     pub(crate) fn note(&self, listener: &str, remote: Option<IpAddr>, cause: Cause, why: &str) {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(cause).or_default() += 1;
         let Some(remote) = remote else { return };
@@ -74,6 +83,15 @@ mod tests {
         let later = now + PAUSE;
         assert!(refusals.may_name(addr(2 * MOST), later) && refusals.may_name(addr(0), later));
         assert_eq!(refusals.named.lock().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn causes_that_share_a_name_are_one_figure() {
+        let refusals = Refusals::default();
+        for flaw in [kvorum_client_tls::Flaw::Authority, kvorum_client_tls::Flaw::Version1] {
+            refusals.note("peer", None, Cause::Flawed(flaw), "");
+        }
+        assert_eq!(refusals.counts_by_name(), BTreeMap::from([("flawed", 2)]));
     }
 
     #[test]

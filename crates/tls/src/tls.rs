@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kvorum_client_tls::{AnyServer, provider};
+use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
@@ -70,13 +70,13 @@ struct Made {
     client: ClientConfig,
     expiries: Vec<Expiry>,
     /// Why others will not accept the node's certificate, if they won't.
-    doubt: Option<&'static str>,
+    doubt: Option<String>,
 }
 
 impl Made {
     fn of(settings: &Settings, contents: &Contents) -> Result<Self, Error> {
         let provider = provider();
-        let Material { own, authorities, revoked, expiries, doubt } =
+        let Material { own, trusted, revoked, expiries, doubt } =
             Material::of(&settings.files, contents, &provider)?;
         let files = &settings.files;
         // Only these two can be wrong: the others were looked at.
@@ -87,15 +87,19 @@ impl Made {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_protocol_versions(versions).expect(fits);
         let builder = if settings.requires_client_cert {
-            let certificates =
-                WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&provider))
-                    .with_crls(revoked.clone())
+            let chains = trusted.authorities().map(|authorities| {
+                WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(&provider))
+                    .with_crls(revoked)
                     // An authority without a list has taken nothing back.
                     .allow_unknown_revocation_status()
                     .build()
-                    .map_err(|error| Error::unusable(blamed, &error))?;
-            let (names, serve) = (settings.names.clone(), settings.are_members);
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier { certificates, names, serve }))
+            });
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                trusted: Arc::clone(&trusted),
+                chains: chains.transpose().map_err(|error| Error::unusable(blamed, &error))?,
+                names: settings.names.clone(),
+                serve: settings.are_members,
+            }))
         } else {
             builder.with_no_client_auth()
         };
@@ -111,13 +115,7 @@ impl Made {
         let verifier: Arc<dyn ServerCertVerifier> = if believes_all {
             Arc::new(AnyServer::new(&provider))
         } else {
-            let certificates =
-                WebPkiServerVerifier::builder_with_provider(authorities, Arc::clone(&provider))
-                    .with_crls(revoked)
-                    .allow_unknown_revocation_status()
-                    .build()
-                    .map_err(|error| Error::unusable(blamed, &error))?;
-            Arc::new(ServerVerifier { certificates, names: settings.names.clone() })
+            Arc::new(ServerVerifier { trusted, names: settings.names.clone() })
         };
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
@@ -173,7 +171,7 @@ impl Tls {
         }
         let contents = settings.files.read()?;
         let made = Made::of(&settings, &contents)?;
-        if let Some(doubt) = made.doubt {
+        if let Some(doubt) = &made.doubt {
             let certificate = settings.files.certificate.display();
             tracing::warn!(
                 party = settings.party,
@@ -238,9 +236,9 @@ impl Tls {
     /// Makes the configurations anew, unless others would accept this node no more.
     fn make(&self, contents: &Contents) -> Result<Made, Error> {
         let made = Made::of(&self.settings, contents)?;
-        match made.doubt {
+        match &made.doubt {
             Some(doubt) if self.made.load().doubt.is_none() => {
-                Err(Error::unusable(&self.settings.files.certificate, &doubt))
+                Err(Error::unusable(&self.settings.files.certificate, doubt))
             }
             _ => Ok(made),
         }

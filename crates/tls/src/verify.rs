@@ -1,10 +1,11 @@
 //! Whether the other side is one that may be talked to, by its certificate.
 //!
-//! A library checks signatures, times, purposes and revocation; the names that an operator allows
-//! are checked here.
+//! [`Trusted`] and a library check signatures, times, purposes and revocation; the names that an operator
+//! allows are checked here.
 
 use std::sync::Arc;
 
+use kvorum_client_tls::{Trusted, Usage};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -66,12 +67,14 @@ pub(crate) fn owner(certificate: &CertificateDer<'_>) -> Arc<[String]> {
 
 /// Members show the same certificate when they call and when they are called. One that is made for
 /// clients alone is no member's, even if the same authority has signed it, and neither is one that does
-/// not say what it is for, as many authorities make them for clients.
-fn check_that_it_serves(certificate: &CertificateDer<'_>) -> Result<(), Error> {
+/// not say what it is for, as many authorities make them for clients. A trusted authority's own
+/// certificate need not say it, since its key could sign one that does.
+fn check_that_it_serves(certificate: &CertificateDer<'_>, trusted: &Trusted) -> Result<(), Error> {
+    let is_authority = trusted.is_authority(certificate);
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
-    if usage.is_some_and(|usage| usage.value.server_auth || usage.value.any) {
+    if usage.map_or(is_authority, |usage| usage.value.server_auth || usage.value.any) {
         Ok(())
     } else {
         Err(CertificateError::InvalidPurpose.into())
@@ -81,7 +84,9 @@ fn check_that_it_serves(certificate: &CertificateDer<'_>) -> Result<(), Error> {
 /// Verifies those who connect.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
-    pub(crate) certificates: Arc<dyn ClientCertVerifier>,
+    pub(crate) trusted: Arc<Trusted>,
+    /// Checks chains to the authorities among them, if there are any.
+    pub(crate) chains: Option<Arc<dyn ClientCertVerifier>>,
     pub(crate) names: Names,
     /// Whether they must be members, who serve as well.
     pub(crate) serve: bool,
@@ -89,7 +94,7 @@ pub(crate) struct ClientVerifier {
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.certificates.root_hint_subjects()
+        self.trusted.subjects()
     }
 
     fn verify_client_cert(
@@ -98,12 +103,15 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.certificates.verify_client_cert(end_entity, intermediates, now)?;
+        if !self.trusted.holds(end_entity, Usage::Client, now)? {
+            let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+            chains.verify_client_cert(end_entity, intermediates, now)?;
+        }
         if self.serve {
-            check_that_it_serves(end_entity)?;
+            check_that_it_serves(end_entity, &self.trusted)?;
         }
         self.names.check(end_entity)?;
-        Ok(verified)
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -112,7 +120,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.certificates.verify_tls12_signature(message, cert, dss)
+        self.trusted.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -121,18 +129,18 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.certificates.verify_tls13_signature(message, cert, dss)
+        self.trusted.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.certificates.supported_verify_schemes()
+        self.trusted.supported_verify_schemes()
     }
 }
 
 /// Verifies members that are called.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
-    pub(crate) certificates: Arc<dyn ServerCertVerifier>,
+    pub(crate) trusted: Arc<Trusted>,
     pub(crate) names: Names,
 }
 
@@ -145,10 +153,9 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let certificates = &self.certificates;
         let verified =
-            certificates.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
-        check_that_it_serves(end_entity)?;
+            self.trusted.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
+        check_that_it_serves(end_entity, &self.trusted)?;
         self.names.check(end_entity)?;
         Ok(verified)
     }
@@ -159,7 +166,7 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.certificates.verify_tls12_signature(message, cert, dss)
+        self.trusted.verify_tls12_signature(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -168,11 +175,11 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.certificates.verify_tls13_signature(message, cert, dss)
+        self.trusted.verify_tls13_signature(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.certificates.supported_verify_schemes()
+        self.trusted.supported_verify_schemes()
     }
 }
 
@@ -190,12 +197,12 @@ mod tests {
         let of = |role| authority.issue(&subject, role).unwrap();
         let check = |text: &str| {
             let certificate = CertificateDer::from_pem_slice(text.as_bytes()).unwrap();
-            check_that_it_serves(&certificate)
+            check_that_it_serves(&certificate, &Trusted::new(Vec::new()).unwrap())
         };
         assert_eq!(check(&of(Role::Member).certificate), Ok(()));
         let refusal: Result<(), Error> = Err(CertificateError::InvalidPurpose.into());
         assert_eq!(check(&of(Role::Client).certificate), refusal);
-        // That of an authority says nothing of its use.
+        // That of an authority that is not trusted says nothing of its use.
         assert_eq!(check(&authority.certified().certificate), refusal);
     }
 }
