@@ -40,6 +40,8 @@ pub mod store;
 #[cfg(not(feature = "simulation"))]
 pub mod supervisor;
 mod tasks;
+#[cfg(not(feature = "simulation"))]
+pub mod tcp_gateway;
 pub mod telemetry;
 pub mod upkeep;
 pub mod watch;

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
 use kvorum::backups::offline::{self, RecoverArgs, RestoreArgs};
-use kvorum::config::{Config, ConfigError, ServeArgs};
-use kvorum::etcd_options::{self, Launch, Told};
+use kvorum::config::{Config, ConfigError, LogFormat, ServeArgs};
+use kvorum::etcd_options::{self, GatewayOptions, Launch, Told};
 use kvorum::node::StartError;
 use kvorum::store::{exit_at_once, exit_by, exit_on_failure, stop_catching};
 use kvorum::supervisor::{self, News};
-use kvorum::{Node, start_node, telemetry};
+use kvorum::{Node, start_node, tcp_gateway, telemetry};
 use kvorum_cli::{Way, usage};
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -137,6 +137,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     let own = Own::parse_from(["kvorum"]).args;
     let launch = match etcd_options::read(options, std::env::vars_os(), &own) {
         Ok(Told::Run(launch)) => *launch,
+        Ok(Told::Gateway(options)) => return run_gateway(options),
         Ok(Told::Print(text)) => return print(&text),
         Err(refusal) => return tell(refusal.code, &refusal.message),
     };
@@ -154,6 +155,33 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
         return ExitCode::from(FAILED);
     }
     run(&config)
+}
+
+/// Runs a gateway until a signal ends it, and its connections with it.
+fn run_gateway(options: GatewayOptions) -> ExitCode {
+    if let Err(error) = telemetry::init(LogFormat::Etcd, "info") {
+        return fail(FAILED, &error);
+    }
+    kvorum::edge::descriptors::raise_limit();
+    let runtime = match tokio::runtime::Runtime::new() {
+        Ok(runtime) => runtime,
+        Err(error) => return fail(FAILED, &error),
+    };
+    runtime.block_on(async {
+        let mut signals = match StopSignals::listen() {
+            Ok(signals) => signals,
+            Err(error) => return fail(FAILED, &error),
+        };
+        tokio::spawn(heed_quit());
+        tokio::select! {
+            Err(error) = tcp_gateway::run(options) => fail(FAILED, &error),
+            signal = signals.received() => {
+                supervisor::tell(News::Stopping);
+                tracing::info!("stopped");
+                exit_by(signal.as_raw_value())
+            }
+        }
+    })
 }
 
 fn serve(args: ServeArgs) -> ExitCode {

@@ -34,7 +34,8 @@ const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
-const LAYERS: [(&str, &[&str]); 14] = [
+const LAYERS: [(&str, &[&str]); 15] = [
+    ("tcp_gateway", &[]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
     (

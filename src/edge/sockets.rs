@@ -44,7 +44,7 @@ pub(crate) async fn meet(stream: TcpStream, acceptor: &Acceptor) -> Option<(Acce
 }
 
 /// Has the system watch over the connection of `socket`.
-fn keep_alive(socket: BorrowedFd<'_>) {
+pub(crate) fn keep_alive(socket: BorrowedFd<'_>) {
     // Without any of them the connection works all the same.
     let _ = sockopt::set_socket_keepalive(socket, true);
     let _ = sockopt::set_tcp_keepidle(socket, SILENCE);

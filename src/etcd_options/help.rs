@@ -7,6 +7,9 @@ pub(super) const USAGE: &str = "Usage:
   etcd [flags]
     Run a node by etcd's options.
 
+  etcd gateway start [flags]
+    Pass clients' connections on to the members; --help lists its flags.
+
   etcd --version
     Print the version.
 

@@ -10,6 +10,7 @@
 
 mod file;
 mod flags;
+mod gateway;
 mod help;
 mod refusal;
 mod settings;
@@ -23,6 +24,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use self::flags::{FLAGS, Fate, Flag, Kind};
+pub use self::gateway::GatewayOptions;
 pub use self::refusal::Refusal;
 pub use self::settings::Launch;
 use crate::config::ServeArgs;
@@ -41,6 +43,8 @@ type Given = BTreeMap<&'static str, String>;
 pub enum Told {
     /// A node is to run.
     Run(Box<Launch>),
+    /// A gateway is to run, and no node.
+    Gateway(GatewayOptions),
     /// This is to be printed, and nothing else happens.
     Print(String),
 }
@@ -55,6 +59,13 @@ pub fn read(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     own: &ServeArgs,
 ) -> Result<Told, Refusal> {
+    let mut arguments = arguments.into_iter().peekable();
+    if arguments.next_if(|first| first == "gateway").is_some() {
+        return match gateway::read(arguments) {
+            Err(Refusal { code: 0, message }) => Ok(Told::Print(message)),
+            read => read.map(Told::Gateway),
+        };
+    }
     let Some(mut given) = parse(arguments)? else { return Ok(Told::Print(help::text())) };
     if given.get("version").is_some_and(|version| version == "true") {
         let version = env!("CARGO_PKG_VERSION");
@@ -129,7 +140,11 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Option<Given>,
 
 fn stray(argument: &str) -> Refusal {
     let advice = match argument {
-        "gateway" | "grpc-proxy" => "; a node of this release is no proxy",
+        "gateway" => "; write it first, as in `etcd gateway start`",
+        "grpc-proxy" => {
+            "; Kvorum has no gRPC proxy. Run this same command with etcd's own program, which works in \
+             front of Kvorum, or use `etcd gateway start --endpoints=…` if clients need just one address"
+        }
         "restore" | "migrate" | "recover" => "; the program has this command where it is called `kvorum`",
         _ => "",
     };

@@ -153,6 +153,7 @@ fn flags_are_read_as_gos_programs_read_them() {
         (&["--feature-gates=X=true"], 2, "invalid value \"X=true\" for flag -feature-gates: unrecognized"),
         (&["--enable-v2"], 2, "flag provided but not supported: -enable-v2: there is no API of version 2"),
         (&["--listen-peer-urls=http://a"], 2, "invalid value \"http://a\" for flag -listen-peer-urls: URL"),
+        (&["grpc-proxy", "start"], 1, "\"grpc-proxy\" is not a valid flag; Kvorum has no gRPC proxy. Run"),
         (&["foo"], 1, "\"foo\" is not a valid flag"),
         (&["--client-cert-auth", "true"], 1, "\"true\" is not a valid flag"),
     ] {

@@ -216,6 +216,34 @@ async fn the_only_member_takes_others_in_once_its_new_url_is_known() {
     eventually("the new member reaches it", async || members[1].ask("/v3/kv/put", &pair).await).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_passes_clients_on_to_the_member_that_runs() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut member, mut gateway] = ["a", "gateway"].map(|name| Member::new(folder.path(), name));
+    member.start(&format!("a={}", member.peer_url), "new");
+    let command = |endpoints: &str| {
+        let mut command = Command::new(binary());
+        command.args(["gateway", "--endpoints", endpoints, "start", "--listen-addr", &gateway.client]);
+        command.arg0("etcd").env_clear().kill_on_drop(true);
+        command
+    };
+    let refusal = async |endpoints: &str| {
+        let ended = tokio::time::timeout(PATIENCE, command(endpoints).output()).await.unwrap().unwrap();
+        assert_eq!(ended.status.code(), Some(1));
+        String::from_utf8(ended.stderr).unwrap()
+    };
+    assert!(refusal(&gateway.client).await.contains("the gateway's own address"));
+    let mut running = command(&format!("{},http://{}", free_addr(), member.client));
+    let running = running.stderr(File::create(gateway.log()).unwrap()).spawn().unwrap();
+    let pair = json!({ "key": "YQ==", "value": "Yg==" });
+    eventually("it is written", async || gateway.ask("/v3/kv/put", &pair).await).await;
+    assert!(fs::read_to_string(gateway.log()).unwrap().contains("ready to proxy client requests"));
+    assert!(refusal(&member.client).await.contains("choose another --listen-addr"));
+    gateway.process = Some(running);
+    gateway.signal(Signal::TERM);
+    assert_eq!(gateway.ended().await.signal(), Some(Signal::TERM.as_raw()));
+}
+
 /// Runs a command of `kvorum`, which has to succeed.
 async fn kvorum(words: &[&str]) {
     let done = Command::new(binary()).args(words).output().await.unwrap();

@@ -77,6 +77,7 @@ run_clients() {
     apart part 'etcd-sdk-python' "$ETCD_TESTS/etcd-sdk-python.sh" "127.0.0.1:$((BASE_PORT + 220))"
     # Mostly waits, for calls that are refused to give up.
     ETCD_BASE_PORT=$((BASE_PORT + 160)) apart part 'etcdctl by TLS' "$ETCD_TESTS/etcdctl_tls.sh" "$BINARY"
+    ETCD_BASE_PORT=$((BASE_PORT + 380)) apart part "etcd's gRPC proxy" "$ETCD_TESTS/grpc_proxy.sh" "$BINARY"
     # Mostly waits, for members to join and for a leader. Debian's etcd lacks the flags.
     [[ $BINARY == etcd-3.4 ]] ||
         ETCD_BASE_PORT=$((BASE_PORT + 180)) apart part 'the etcd of kubeadm' "$ETCD_TESTS/kubeadm.sh" "$BINARY"
