@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::flags::{self, Fate, Flag, Kind};
+use super::flags::{self, Flag, Kind};
 use super::{Given, Refusal, yaml};
 
 /// The keys of both tables of certificates. Each is its flag, with `peer-` in front for the peers' table.
@@ -61,9 +61,7 @@ fn certificate_flag(table: &str, key: &str) -> Option<String> {
 
 fn add(given: &mut Given, name: &str, value: &Value) -> Result<(), String> {
     // A file can't name another one, and asks for no version.
-    let is_option = |flag: &&Flag| {
-        !matches!(flag.name, "config-file" | "version") && !matches!(flag.fate, Fate::Gone(..))
-    };
+    let is_option = |flag: &&Flag| !matches!(flag.name, "config-file" | "version");
     let Some(flag) = flags::find(name).filter(is_option) else { return Ok(()) };
     let mismatch = || format!("{name} can't be {value}");
     let text = match value {

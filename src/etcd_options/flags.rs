@@ -39,8 +39,7 @@ pub(super) enum Fate {
     Renamed(&'static str),
     /// It is refused, for this reason, unless it is empty.
     Refused(&'static str),
-    /// The same, unless it has this value. Newer releases of etcd know it no more, and leave it out of their
-    /// configuration files.
+    /// The same, unless it has this value. Newer releases of etcd know it no more.
     Gone(&'static str, &'static str),
 }
 
@@ -52,10 +51,10 @@ pub(super) struct Flag {
     pub(super) fate: Fate,
 }
 
-const NO_V2: &str = "there is no API of version 2; move its data to version 3 with the etcd that has it";
+const NO_V2: &str = "there is no API of version 2; move its clients and their data to version 3";
 const NO_DISCOVERY: &str =
     "members are not looked up by a discovery service; list them with --initial-cluster";
-const NO_PROXY: &str = "a node of this release is no proxy; point clients at the members";
+const NO_PROXY: &str = "a node is no proxy; point clients at the members, or run `etcd gateway start`";
 const NO_TRACING: &str = "there are no traces; see /metrics and the access log (KVORUM_ACCESS_LOG)";
 
 macro_rules! flags {
@@ -127,17 +126,17 @@ flags! {
     Kind::Signed, Fate::Needless => "distributed-tracing-sampling-rate";
 
     Kind::Text, Fate::Refused(NO_DISCOVERY) =>
-        "discovery" "discovery-srv" "discovery-srv-name" "discovery-endpoints" "discovery-token"
-        "discovery-proxy";
+        "discovery" "discovery-srv" "discovery-srv-name" "discovery-endpoints" "discovery-token";
     Kind::Choice(&["exit", "proxy"]), Fate::Needless => "discovery-fallback";
     Kind::Text, Fate::Needless =>
-        "discovery-cert" "discovery-key" "discovery-cacert" "discovery-user" "discovery-password";
+        "discovery-proxy" "discovery-cert" "discovery-key" "discovery-cacert" "discovery-user"
+        "discovery-password";
     Kind::Switch, Fate::Needless => "discovery-insecure-transport" "discovery-insecure-skip-tls-verify";
     Kind::Time, Fate::Needless =>
         "discovery-dial-timeout" "discovery-request-timeout" "discovery-keepalive-time"
         "discovery-keepalive-timeout";
-    Kind::Switch, Fate::Gone("false", NO_V2) => "enable-v2";
-    Kind::Text, Fate::Gone("", NO_V2) => "experimental-enable-v2v3";
+    Kind::Switch, Fate::ToldUnless("false", NO_V2) => "enable-v2";
+    Kind::Text, Fate::Told(NO_V2) => "experimental-enable-v2v3";
     Kind::Text, Fate::Gone("off", NO_PROXY) => "proxy";
     Kind::Number, Fate::Needless =>
         "proxy-failure-wait" "proxy-refresh-interval" "proxy-dial-timeout" "proxy-write-timeout"

@@ -151,7 +151,7 @@ fn flags_are_read_as_gos_programs_read_them() {
         (&["--name"], 2, "flag needs an argument: -name\n"),
         (&["---name"], 2, "bad flag syntax: ---name\n"),
         (&["--feature-gates=X=true"], 2, "invalid value \"X=true\" for flag -feature-gates: unrecognized"),
-        (&["--enable-v2"], 2, "flag provided but not supported: -enable-v2: there is no API of version 2"),
+        (&["--proxy=on"], 2, "flag provided but not supported: -proxy: a node is no proxy"),
         (&["--listen-peer-urls=http://a"], 2, "invalid value \"http://a\" for flag -listen-peer-urls: URL"),
         (&["grpc-proxy", "start"], 1, "\"grpc-proxy\" is not a valid flag; Kvorum has no gRPC proxy. Run"),
         (&["foo"], 1, "\"foo\" is not a valid flag"),
@@ -181,6 +181,21 @@ fn a_variable_stands_for_a_flag_and_never_beside_it() {
     }
     let wrong = refusal(&Around::with(&[("ETCD_HEARTBEAT_INTERVAL", "abc")]), &[]);
     assert_eq!(wrong, (1, "invalid value \"abc\" for ETCD_HEARTBEAT_INTERVAL: parse error".to_owned()));
+}
+
+#[test]
+fn options_of_version_2_mean_the_same_as_flags_and_in_a_file() {
+    let (_dir, path) = file("enable-v2: true\nproxy: 'off'\ndiscovery-proxy: http://a:1\n");
+    for flags in
+        [&["--enable-v2", "--proxy=off", "--discovery-proxy=http://a:1"][..], &["--config-file", &path]]
+    {
+        let notes = launch(flags).notes;
+        let told = "--enable-v2=true has no effect: there is no API of version 2";
+        assert!(notes.iter().any(|note| note.starts_with(told)), "{notes:?}");
+    }
+    // It would become a member, where a proxy was meant.
+    let (_dir, path) = file("proxy: 'on'\n");
+    assert!(refusal(&Around::default(), &["--config-file", &path]).1.contains("a node is no proxy"));
 }
 
 #[test]
