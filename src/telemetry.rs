@@ -3,7 +3,7 @@
 //! Logging never stops the node: when nobody reads standard error any more, lines
 //! are lost and nothing else happens.
 
-mod etcd;
+mod json;
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -13,7 +13,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
-use self::etcd::EtcdLines;
+use self::json::JsonLines;
 use crate::config::LogFormat;
 
 /// A place for log lines.
@@ -79,8 +79,8 @@ pub fn init_at(outputs: &[Output], format: LogFormat, filter: &str) -> Result<()
         .log_internal_errors(false);
     match format {
         LogFormat::Text => lines.finish().try_init()?,
-        LogFormat::Json => lines.json().flatten_event(true).finish().try_init()?,
-        LogFormat::Etcd => lines.event_format(EtcdLines).finish().try_init()?,
+        LogFormat::Json => lines.json().event_format(JsonLines::Own).finish().try_init()?,
+        LogFormat::Etcd => lines.json().event_format(JsonLines::Etcd).finish().try_init()?,
     }
     Ok(())
 }
@@ -180,6 +180,38 @@ mod tests {
         let event: serde_json::Value = serde_json::from_str(lines.lines().nth(7).unwrap()).expect(&lines);
         assert_eq!((&event["level"], &event["msg"]), (&"info".into(), &"a \"quoted\" event".into()));
         assert_eq!((&event["number"], event["ts"].is_string()), (&7.into(), true));
+    }
+
+    #[test]
+    fn no_key_appears_twice_whatever_fields_are_called() {
+        let line_of = |form: JsonLines| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let lines = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+            tracing::subscriber::with_default(lines.json().event_format(form).finish(), || {
+                let _span = tracing::info_span!("outer", name = 1, level = 2).entered();
+                tracing::info!(
+                    level = 3,
+                    Level = 4,
+                    ts = 5,
+                    msg = 6,
+                    caller = 7,
+                    target = 8,
+                    span = 9,
+                    "said"
+                );
+            });
+            std::fs::read_to_string(file.path()).unwrap()
+        };
+        let own = line_of(JsonLines::Own);
+        let span = serde_json::json!({"name": "outer", "name_": 1, "level": 2});
+        let fields = r#""level_":3,"Level__":4,"ts":5,"msg":6,"caller":7,"target_":8,"span_":9}"#;
+        let begin = r#""level":"INFO","message":"said","target":"kvorum::telemetry::tests","span":"#;
+        assert!(own.contains(begin) && own.trim_end().ends_with(fields), "{own}");
+        let read: serde_json::Value = serde_json::from_str(&own).unwrap();
+        assert_eq!((&read["span"], &read["spans"][0]), (&span, &span));
+        let etcds = line_of(JsonLines::Etcd);
+        let end = r#""msg":"said","level_":3,"Level__":4,"ts_":5,"msg_":6,"caller_":7,"target":8,"span":9}"#;
+        assert!(etcds.starts_with(r#"{"level":"info","ts":""#) && etcds.trim_end().ends_with(end), "{etcds}");
     }
 
     #[test]

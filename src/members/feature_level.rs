@@ -53,7 +53,10 @@ impl Members {
             return;
         }
         match self.consensus.commit_own(Write::FeatureLevel { term, level }).await {
-            Ok(_) => tracing::info!(level, "all members run a release that understands this feature level"),
+            Ok(_) => {
+                let raised = "all members run a release that understands this feature level";
+                tracing::info!(feature_level = level, "{raised}");
+            }
             Err(error) => tracing::debug!(%error, "the feature level is not raised yet"),
         }
     }

@@ -1,0 +1,120 @@
+//! Log lines as JSON objects, with Kvorum's names for their parts or with etcd's.
+//!
+//! No key appears twice in an object, whatever an event or a span calls its fields: strict readers drop such
+//! a line, and log stores find two types under one name. A field whose name is taken gets `_` appended.
+
+use std::fmt::{self, Debug};
+
+use serde_json::{Map, Value};
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::fmt::format::{JsonFields, Writer};
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
+use tracing_subscriber::registry::{LookupSpan, SpanRef};
+
+/// The names of a line's parts.
+pub(super) enum JsonLines {
+    /// `timestamp`, `level`, `message` and `target`, and `span` and `spans` within a span.
+    Own,
+    /// `level`, `ts`, `caller` and `msg`, for scripts and collectors that were made for etcd.
+    Etcd,
+}
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for JsonLines {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, JsonFields>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let mut time = String::new();
+        SystemTime.format_time(&mut Writer::new(&mut time))?;
+        let (level, message) = (event.metadata().level().as_str(), fields.message.unwrap_or_default());
+        // Libraries that use the crate `log` name their target in a field.
+        let target = fields.others.iter().find(|(name, _)| *name == "log.target");
+        let target = target.map_or_else(|| event.metadata().target().into(), |(_, target)| target.clone());
+        let mut parts: Vec<(&str, Value)> = match self {
+            Self::Own => vec![
+                ("timestamp", time.into()),
+                ("level", level.into()),
+                ("message", message.into()),
+                ("target", target),
+            ],
+            Self::Etcd => vec![
+                ("level", level.to_ascii_lowercase().into()),
+                ("ts", time.into()),
+                ("caller", target),
+                ("msg", message.into()),
+            ],
+        };
+        if let (Self::Own, Some(scope)) = (self, context.event_scope()) {
+            let spans: Vec<_> = scope.from_root().map(|span| object_of(&span)).collect();
+            parts.extend([("span", spans.last().cloned().into()), ("spans", spans.into())]);
+        }
+        let mut taken = Vec::new();
+        for (name, value) in parts.into_iter().chain(fields.others) {
+            let before = if taken.is_empty() { '{' } else { ',' };
+            write!(writer, "{before}{}:{value}", Value::from(unused(name, &mut taken)))?;
+        }
+        writeln!(writer, "}}")
+    }
+}
+
+/// The name and the fields of a span.
+fn object_of<S: for<'a> LookupSpan<'a>>(span: &SpanRef<'_, S>) -> Value {
+    let extensions = span.extensions();
+    let fields = extensions.get::<FormattedFields<JsonFields>>();
+    let fields: Map<_, _> = fields.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    let mut taken = Vec::new();
+    let all = [("name".to_owned(), span.name().into())].into_iter().chain(fields);
+    all.map(|(name, value)| (unused(&name, &mut taken), value)).collect::<Map<_, _>>().into()
+}
+
+/// Takes a key for the field `name`. Case doesn't count, because Go's readers ignore it.
+fn unused(name: &str, taken: &mut Vec<String>) -> String {
+    let mut key = name.to_owned();
+    while taken.iter().any(|other| other.eq_ignore_ascii_case(&key)) {
+        key.push('_');
+    }
+    taken.push(key.clone());
+    key
+}
+
+#[derive(Default)]
+struct Fields {
+    message: Option<String>,
+    others: Vec<(&'static str, Value)>,
+}
+
+impl Visit for Fields {
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        self.others.push((field.name(), value.into()));
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.others.push((field.name(), value.into()));
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.others.push((field.name(), value.into()));
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.others.push((field.name(), value.into()));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "message" && self.message.is_none() {
+            self.message = Some(value.to_owned());
+        } else {
+            self.others.push((field.name(), value.into()));
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
