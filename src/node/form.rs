@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::config::{Config, Entrance, EtcdNode, JoinAs, ListenAddr, TlsIdentity};
 use crate::consensus::Consensus;
+use crate::etcd_options::MINOR_LEVEL;
 use crate::local::at_port;
 use crate::members::Members;
 use crate::members::census::Census;
@@ -191,7 +192,15 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
         tokio::time::sleep(PAUSE).await;
     }
     // Whoever waits for the next line may ask any member for the list of them then.
-    let _ = tokio::time::timeout(INTRODUCTION, members.introduced()).await;
+    let is_introduced = tokio::time::timeout(INTRODUCTION, members.introduced()).await.is_ok();
+    // Scripts for etcd 3.4 wait for these two lines, or for either, and then call at once.
+    tracing::info!("cluster-version" = MINOR_LEVEL, "enabled capabilities for version");
+    let id = format!("{:x}", members.node.id());
+    let published =
+        || tracing::info!("local-member-id" = id, "published local member to cluster through raft");
+    if is_introduced {
+        published();
+    }
     tracing::info!("ready to serve client requests");
     for Entrance { place, speaks_tls } in &etcd.clients {
         let address = match place {
@@ -204,6 +213,10 @@ async fn announce(members: &Arc<Members>, etcd: &EtcdNode) {
             let discouraged = "serving client traffic insecurely; this is strongly discouraged!";
             tracing::info!(traffic = "grpc+http", address, "{discouraged}");
         }
+    }
+    if !is_introduced {
+        members.introduced().await;
+        published();
     }
 }
 

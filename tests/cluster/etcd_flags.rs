@@ -110,6 +110,19 @@ impl Member {
     }
 }
 
+impl Member {
+    /// Waits until the log has a line with this message, and gives all lines.
+    async fn lines_up_to(&self, message: &str) -> Vec<Value> {
+        eventually(message, async || {
+            let log = fs::read_to_string(self.log()).unwrap();
+            let whole = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            let lines: Vec<Value> = whole.map(|line| serde_json::from_str(line).expect(line)).collect();
+            if lines.iter().any(|line| line["msg"] == message) { Ok(lines) } else { Err(log) }
+        })
+        .await
+    }
+}
+
 impl Drop for Member {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -156,6 +169,11 @@ async fn members_of_one_list_form_one_cluster_whoever_comes_late_or_forgets_all(
     let cluster = agreed(&members).await;
     let pair = json!({ "key": "YQ==", "value": "Yg==" });
     eventually("it is written", async || members[0].ask("/v3/kv/put", &pair).await).await;
+    members[2].lines_up_to("ready to serve client requests").await;
+    let lines = members[2].lines_up_to("published local member to cluster through raft").await;
+    for awaited in ["enabled capabilities for version", "published"] {
+        assert_eq!(lines.iter().filter(|line| line.to_string().contains(awaited)).count(), 1, "{awaited}");
+    }
 
     // The same flags bring it back, and not into a cluster of its own.
     members[1].lose_all().await;

@@ -43,7 +43,10 @@ impl Refusals {
         let Some(remote) = remote else { return };
         // Nobody has to mend anything for nodes and clients that stop.
         if cause != Cause::Left && self.may_name(remote, Instant::now()) {
-            tracing::warn!(%remote, listener, "refused a connection: {why}");
+            // In etcd's words, which filters that were made for its log look for.
+            let endpoint = if listener == "peer" { "peer" } else { "client" };
+            let event = format!("rejected connection on {endpoint} endpoint");
+            tracing::warn!(%remote, listener, event, "refused a connection: {why}");
         } else {
             tracing::debug!(%remote, listener, "refused a connection: {why}");
         }
