@@ -27,6 +27,7 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::thread;
+use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 
@@ -39,7 +40,7 @@ pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
 pub use etcd::{Entrance, EtcdNode, Founder, ListenAddr, Plan};
 use file::read_file;
 pub use limit::{CallKind, EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST_VALUE_BYTES, RateLimit};
-use named::{Named, named};
+use named::{HOUR_MS, Named, named};
 pub use network::{NetworkConfig, ServingConfig};
 pub use options::{
     ByteSize, ConsoleMode, JoinAs, LogFormat, Options, PeerEncoding, Secret, ServeArgs, TlsVersion,
@@ -142,6 +143,10 @@ pub struct LoggingConfig {
     pub log_filter: String,
     /// File of the access log, if one is kept; `-` is standard error.
     pub access_log: Option<PathBuf>,
+    /// The time beyond which a read or a write is slow.
+    pub slow_request: Duration,
+    /// The time beyond which it gets etcd's second warning too. Only etcd's options set it.
+    pub slow_call: Option<Duration>,
 }
 
 impl LoggingConfig {
@@ -150,6 +155,8 @@ impl LoggingConfig {
             log_format: named!(options.log_format).required()?,
             log_filter: named!(options.log_filter).parsing(|filter| EnvFilter::builder().parse(filter))?,
             access_log: options.access_log.clone(),
+            slow_request: named!(options.slow_request_ms).millis(1..=HOUR_MS)?,
+            slow_call: None,
         })
     }
 }

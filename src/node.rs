@@ -75,6 +75,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         claim_restored(&config.data_dir, config.id)?;
     }
     let data = Arc::new(DataDir::open(&config.data_dir, config.id)?);
+    tracing::debug!(data_dir = %config.data_dir.display(), "start: the data folder is locked");
     let links = Links::load(config, &data)?;
     let runtime = threads("kvorum-raft", config.raft.raft_workers)?;
     runtime.block_on(rebuild::begin(config, &data, &links))?;
@@ -85,6 +86,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         grpc: listeners.grpc_addr()?,
     };
 
+    tracing::debug!(advertise = addrs.advertise, "start: the ports are bound");
     let inside = runtime.enter();
 
     let replica =

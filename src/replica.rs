@@ -157,8 +157,11 @@ pub async fn start_replica(
     let write_buffer_bytes = buffer(STATE_BUFFER_SHARE, config.storage.write_buffer_bytes);
     let engine = EngineOptions::of(config.storage.block_cache_bytes, write_buffer_bytes);
     let log = open_log(&data, &addrs.advertise, &engine, log_options, fatal).await?;
+    tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: the log is open");
     let inflight = InflightBytes::new(config.limits.max_inflight_bytes);
     let store = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
+    let (applied, revision) = (store.applied_index().load(Ordering::Acquire), store.store().revision());
+    tracing::debug!(applied, revision, "start: the state is open");
     let level = store.store().feature_level();
     if level > config.feature_level {
         return Err(StartError::OldRelease { level, known: config.feature_level });
@@ -185,6 +188,7 @@ pub async fn start_replica(
             let damage = store.damage().or_else(|| log.damage());
             damage.map_or_else(|| StartError::Raft(fatal.to_string()), StartError::Storage)
         })?;
+    tracing::debug!(revision = store.store().revision(), "start: Raft is running");
     if !demands_secret && store.rules().members_key().is_none() {
         let unapplied = store.applied_index().load(Ordering::Acquire) + 1;
         let logged = members_key::logged(log.clone(), unapplied).await;

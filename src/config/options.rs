@@ -223,6 +223,10 @@ options! {
     #[arg(env = "KVORUM_ACCESS_LOG", value_name = "FILE", help_heading = LOGGING)]
     access_log: PathBuf = None;
 
+    /// Time beyond which a read or a write is slow, and gets a warning with its keys (default 100)
+    #[arg(env = "KVORUM_SLOW_REQUEST_MS", value_name = "MS", help_heading = LOGGING)]
+    slow_request_ms: u64 = Some(100);
+
     /// Longest key (default 4096)
     #[arg(env = "KVORUM_MAX_KEY_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_key_bytes: ByteSize = Some(ByteSize(4_096));

@@ -1,23 +1,25 @@
-//! Clients' requests on their way, where users have limits or an access log is kept.
+//! Clients' requests on their way, where users have limits, an access log is kept or the log is at `debug`.
 //!
 //! A front begins a [`Visit`] with each request and ends it with the outcome. Between the two the
 //! service tells who asks and for which keys. So one place knows all of a request, also of one that
-//! was refused before anybody looked at it. Where there are neither limits nor a log, there are no
-//! visits, and requests cost what they did. Peers' messages are none.
+//! was refused before anybody looked at it. Without any of the three there are no
+//! visits, and requests cost what they did. Peers' messages are none. `slow.rs` needs no visits.
 
 mod log;
 mod shares;
+mod slow;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
 use self::log::{AccessLog, Line, cut};
 use self::shares::{Shares, UserPermit};
+pub(crate) use self::slow::{SlowRequests, Timed};
 use super::inflight::InflightBytes;
 use super::refusals::Refusals;
 use crate::access::{Author, Request};
@@ -46,6 +48,31 @@ pub struct Visits(Arc<Inner>);
 struct Inner {
     shares: Option<Shares>,
     log: Option<AccessLog>,
+    /// Whether the node's own log tells of each request.
+    is_debugged: bool,
+}
+
+impl Inner {
+    /// Whether requests get a line anywhere.
+    fn has_lines(&self) -> bool {
+        self.log.is_some() || self.is_debugged
+    }
+
+    fn write(&self, line: &Line, outcome: &str, took: Duration) {
+        if let Some(log) = &self.log {
+            log.write(line, outcome, took);
+        }
+        tracing::debug!(
+            call = &*line.call,
+            keys = line.keys(),
+            outcome,
+            ?took,
+            user = line.user.as_deref(),
+            remote = line.from.map(tracing::field::display),
+            is_open = line.is_open.then_some(true),
+            "request stats"
+        );
+    }
 }
 
 impl Visits {
@@ -61,7 +88,8 @@ impl Visits {
         let shares =
             Shares::new(options.max_user_requests, options.max_user_bytes, inflight, refusals.clone());
         let log = options.log.map(AccessLog::open).transpose()?;
-        Ok((shares.is_some() || log.is_some()).then(|| Self(Arc::new(Inner { shares, log }))))
+        let inner = Inner { shares, log, is_debugged: tracing::enabled!(tracing::Level::DEBUG) };
+        Ok((inner.shares.is_some() || inner.has_lines()).then(|| Self(Arc::new(inner))))
     }
 
     /// A request begins; `call` is its name, which is a method and a path over HTTP.
@@ -75,7 +103,7 @@ impl Visits {
         // No clock but the wall's tells others when something happened; nothing is decided by it.
         #[expect(clippy::disallowed_methods, reason = "the line of a log tells when something happened")]
         let time = of.log.as_ref().map(|_| SystemTime::now());
-        let call = if of.log.is_some() { call() } else { Cow::default() };
+        let call = if of.has_lines() { call() } else { Cow::default() };
         let call = if cut(&call).len() < call.len() { Cow::Owned(cut(&call).to_owned()) } else { call };
         let line = Line { time, from, front: front.name, call, ..Line::default() };
         let state = State {
@@ -144,7 +172,7 @@ impl Visit {
     /// [`Error::Overloaded`] when the user has too much in flight.
     pub fn note(&self, author: Option<&Author>, request: Request<'_>) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if self.of.log.is_some() {
+        if self.of.has_lines() {
             state.line.touch(author, request);
         }
         if self.of.shares.is_none() {
@@ -165,7 +193,7 @@ impl Visit {
     /// [`Error::Overloaded`] when the user has too much in flight.
     pub fn note_upload(&self, author: &Author, bytes: usize) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if self.of.log.is_some() {
+        if self.of.has_lines() {
             state.line.name(Some(author));
         }
         let Some(shares) = &self.of.shares else { return Ok(()) };
@@ -209,7 +237,7 @@ impl Visit {
 
     /// Takes note of a name that somebody wants to log in by.
     pub fn note_login(&self, name: &str) {
-        if self.of.log.is_some() {
+        if self.of.has_lines() {
             self.state.lock().line.login = Some(cut(name).to_owned());
         }
     }
@@ -217,12 +245,12 @@ impl Visit {
     /// Writes a line at once for what a stream has asked for, which may go on for days. Other requests
     /// have one when they end.
     pub fn note_opened(&self, author: Option<&Author>, request: Request<'_>, outcome: &'static str) {
-        if let Some(log) = self.of.log.as_ref().filter(|_| self.streams) {
+        if self.streams && self.of.has_lines() {
             let mut line = self.state.lock().line.clone();
             line.touched.clear();
             line.touch(author, request);
             line.is_open = true;
-            log.write(&line, outcome, self.begun.elapsed());
+            self.of.write(&line, outcome, self.begun.elapsed());
         }
     }
 
@@ -257,9 +285,7 @@ impl Visit {
             }
         };
         drop(place);
-        if let Some(log) = &self.of.log {
-            log.write(&line, outcome, self.begun.elapsed());
-        }
+        self.of.write(&line, outcome, self.begun.elapsed());
     }
 }
 

@@ -81,7 +81,8 @@ flags! {
         "snapshot-count" "snapshot-catchup-entries" "heartbeat-interval" "election-timeout" "max-txn-ops"
         "max-request-bytes" "auth-token-ttl" "bcrypt-cost" "self-signed-cert-validity";
     Kind::Signed, Fate::Heeded => "quota-backend-bytes";
-    Kind::Time, Fate::Heeded => "watch-progress-notify-interval";
+    Kind::Time, Fate::Heeded =>
+        "watch-progress-notify-interval" "warning-apply-duration" "warning-unary-request-duration";
     Kind::Choice(&["new", "existing"]), Fate::Heeded => "initial-cluster-state";
 
     Kind::Gates, Fate::Needless => "feature-gates";
@@ -93,8 +94,7 @@ flags! {
     Kind::Time, Fate::Needless =>
         "backend-batch-interval" "grpc-keepalive-min-time" "grpc-keepalive-interval"
         "grpc-keepalive-timeout" "raft-read-timeout" "raft-write-timeout" "corrupt-check-time"
-        "compact-hash-check-time" "compaction-sleep-interval" "downgrade-check-time"
-        "warning-apply-duration" "warning-unary-request-duration";
+        "compact-hash-check-time" "compaction-sleep-interval" "downgrade-check-time";
     Kind::Text, Fate::Needless =>
         "backend-bbolt-freelist-type" "metrics" "client-cert-file" "client-key-file"
         "log-rotation-config-json" "v2-deprecation";
@@ -145,6 +145,9 @@ flags! {
     Kind::Text, Fate::Renamed("log-outputs") => "log-output";
     Kind::Time, Fate::Renamed("watch-progress-notify-interval") =>
         "experimental-watch-progress-notify-interval";
+    Kind::Time, Fate::Renamed("warning-apply-duration") => "experimental-warning-apply-duration";
+    Kind::Time, Fate::Renamed("warning-unary-request-duration") =>
+        "experimental-warning-unary-request-duration";
     Kind::Number, Fate::Renamed("snapshot-catchup-entries") => "experimental-snapshot-catchup-entries";
     Kind::Switch, Fate::Renamed("memory-mlock") => "experimental-memory-mlock";
     Kind::Switch, Fate::Renamed("peer-skip-client-san-verification") =>
@@ -158,7 +161,6 @@ flags! {
     Kind::Time, Fate::Needless =>
         "experimental-corrupt-check-time" "experimental-compact-hash-check-time"
         "experimental-compaction-sleep-interval" "experimental-downgrade-check-time"
-        "experimental-warning-apply-duration" "experimental-warning-unary-request-duration"
         "experimental-wait-cluster-ready-timeout";
     Kind::Signed, Fate::Needless =>
         "experimental-compaction-batch-limit" "experimental-max-learners"

@@ -89,7 +89,7 @@ pub fn read(
     } else {
         add_variables(&mut given, &environment, &mut notes)?;
     }
-    let given = settle(given, &mut notes)?;
+    let given = settle(&given, &mut notes)?;
     settings::launch(&given, own, notes).map(|launch| Told::Run(Box::new(launch)))
 }
 
@@ -194,11 +194,16 @@ fn add_variables(
 ///
 /// # Errors
 /// When one asks for what a node can't do.
-fn settle(given: Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
+fn settle(given: &Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
     let mut settled = Given::new();
-    for (name, value) in given {
+    for (&name, value) in given {
         let Some(mut flag) = flags::find(name) else { continue };
         if let Fate::Renamed(present) = flag.fate {
+            // The releases of etcd that know both names refuse that too.
+            if name.starts_with("experimental-") && given.contains_key(present) {
+                let both = format!("both --{name} and --{present} flags are set. Use only --{present}");
+                return Err(Refusal::failure(both));
+            }
             notes.push(format!("--{name} is the former name of --{present}"));
             let Some(renamed) = flags::find(present) else { continue };
             flag = renamed;
@@ -208,7 +213,7 @@ fn settle(given: Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
             Fate::Heeded => {
                 // The present name wins.
                 if *present == name || !settled.contains_key(present) {
-                    settled.insert(*present, value);
+                    settled.insert(*present, value.clone());
                 }
             }
             Fate::ToldUnless(usual, why) if value != usual => {

@@ -25,6 +25,8 @@ const MOST_ELECTION_MS: u64 = 50_000;
 const NOBODY_CALLS: &str = "127.0.0.1:2380";
 /// The shortest time between two messages to idle watchers.
 const LEAST_PROGRESS: Duration = Duration::from_millis(100);
+/// etcd's default for `--warning-unary-request-duration`.
+const SLOW_CALL: Duration = Duration::from_millis(300);
 /// Options that have a few values, and what etcd says of any other.
 const CHOICES: [(&str, [&str; 2], &str); 3] = [
     ("auto-compaction-mode", ["periodic", "revision"], "unknown auto-compaction-mode"),
@@ -69,6 +71,12 @@ impl Values<'_> {
     /// A number above zero, which stands for etcd's default.
     fn number(&self, name: &str) -> Option<u64> {
         self.text(name)?.parse::<u64>().ok().filter(|number| *number > 0)
+    }
+
+    /// A time above zero, which stands for etcd's default.
+    fn time(&self, name: &str) -> Option<Duration> {
+        let nanos = u64::try_from(nanoseconds(self.text(name)?)?).ok()?;
+        (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
     fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>, Refusal> {
@@ -166,8 +174,9 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
     add_logging(&values, own, &mut options)?;
 
     let mut config = load(options, own, derived)?;
-    let interval = values.text("watch-progress-notify-interval").and_then(nanoseconds);
-    let interval = interval.and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
+    let logging = &mut config.logging;
+    logging.slow_request = values.time("warning-apply-duration").unwrap_or(logging.slow_request);
+    logging.slow_call = values.time("warning-unary-request-duration").or(Some(SLOW_CALL));
     // Its address is set, or it is no more than a default.
     let is_default = Options::defaults().http_addr.as_ref() == Some(&config.network.http_addr);
     config.etcd = Some(EtcdNode {
@@ -182,7 +191,7 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
         probes,
         peers,
         serves_http: own.options.http_addr.is_some() || !is_default,
-        progress_interval: interval.map(|nanos| Duration::from_nanos(nanos).max(LEAST_PROGRESS)),
+        progress_interval: values.time("watch-progress-notify-interval").map(|time| time.max(LEAST_PROGRESS)),
     });
     Ok(Launch { config, outputs: outputs(&values), notes, forces_new_cluster })
 }
@@ -554,10 +563,10 @@ fn add_logging(values: &Values<'_>, own: &ServeArgs, options: &mut Options) -> R
         "dpanic" | "panic" | "fatal" => "error",
         _ => return Err(Refusal::failure(format!("unrecognized level: {level:?}"))),
     };
-    // The parts that say too much by themselves stay as quiet as they are by default.
-    let usual = Options::defaults().log_filter.unwrap_or_default();
-    let parts = usual.split_once(',').map_or("", |(_, parts)| parts);
-    options.log_filter = Some(format!("{least},{parts}"));
+    // The filter's parts for single targets stay: the operator's, or those that keep libraries quiet.
+    let usual = own.options.log_filter.clone().or(Options::defaults().log_filter).unwrap_or_default();
+    let parts = usual.split(',').filter(|part| part.contains('='));
+    options.log_filter = Some([least].into_iter().chain(parts).collect::<Vec<_>>().join(","));
     Ok(())
 }
 

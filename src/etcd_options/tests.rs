@@ -58,6 +58,21 @@ fn etcd(config: &Config) -> &crate::config::EtcdNode {
 }
 
 #[test]
+fn slow_requests_have_etcds_bounds_under_either_name_but_not_both() {
+    let bounds = |flags: &[&str]| {
+        let logging = launch(flags).config.logging;
+        (logging.slow_request.as_micros(), logging.slow_call.unwrap().as_micros())
+    };
+    assert_eq!(bounds(&["--warning-apply-duration=0"]), (100_000, 300_000));
+    let (former, present) =
+        ("--experimental-warning-unary-request-duration=1s", "--warning-unary-request-duration=1us");
+    assert_eq!(bounds(&["--experimental-warning-apply-duration=2ms", present]), (2_000, 1));
+    assert_eq!(bounds(&["--warning-apply-duration=5us", former]), (5, 1_000_000));
+    let (code, message) = refusal(&Around::default(), &[former, present]);
+    assert!(code == 1 && message.ends_with("Use only --warning-unary-request-duration"), "{message}");
+}
+
+#[test]
 fn without_options_it_is_a_member_alone_on_the_ports_of_etcd() {
     let Launch { config, outputs, notes, forces_new_cluster } = launch(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));

@@ -58,7 +58,7 @@ use crate::edge::client::Client;
 use crate::edge::connections::{Doorkeeper, Examination, Pass};
 use crate::edge::gate::{Asker, CallPermit};
 use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
-use crate::edge::visits::Visit;
+use crate::edge::visits::{Timed, Visit};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::local::url;
@@ -168,6 +168,7 @@ pub(super) struct Reading<'a> {
     /// The rules when it began, if authentication was on.
     rules: Option<Arc<Rules>>,
     _place: CallPermit<'a>,
+    _timed: Timed<'a>,
 }
 
 impl Service {
@@ -692,12 +693,16 @@ impl Caller {
     ///
     /// # Errors
     /// When one of these fails.
-    pub(super) async fn begin_read(
-        &self,
-        request: Request<'_>,
+    pub(super) async fn begin_read<'a>(
+        &'a self,
+        request: Request<'a>,
         consistency: Consistency,
-    ) -> Result<Reading<'_>, Error> {
+    ) -> Result<Reading<'a>, Error> {
         let deadline = self.after_password(self.deadline()).await?;
+        // Only now: the check of a password is slow on purpose.
+        let begun = tokio::time::Instant::now();
+        // Only callers who may read are timed, or strangers would choose the lines of the log.
+        let time = || self.service.stats.slow.time_since(begun, request, self.from);
         // Before they judge, so that no change of them is missed.
         let rules = Some(self.service.node.store.rules()).filter(|rules| rules.is_enabled());
         let rules = rules.map(|rules| Arc::clone(&rules));
@@ -706,18 +711,18 @@ impl Caller {
         if consistency != Consistency::Local
             && let Some(author) = self.ask_early(deadline, request).await?
         {
-            place = Some(self.enter(calls, &author)?);
+            place = Some((self.enter(calls, &author)?, time()));
         }
         self.catch_up(consistency, deadline).await?;
         // Authentication may have been off as far as this node knew.
         let author = self.ask_until(deadline, request).await?;
-        let place = match place {
+        let (place, timed) = match place {
             Some(place) => place,
-            None => self.enter(calls, &author)?,
+            None => (self.enter(calls, &author)?, time()),
         };
         self.service.node.refuse_if_corrupt()?;
         self.service.stats.heat.note(request);
-        Ok(Reading { deadline, rules, _place: place })
+        Ok(Reading { deadline, rules, _place: place, _timed: timed })
     }
 
     /// Ends a read, whose answer may be told unless the rules have changed: it may hold keys that

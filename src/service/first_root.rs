@@ -40,7 +40,7 @@ impl Service {
         self.share_members_key(self.node.patience()).await?;
         let step = next_step(&self.node.store.rules_now(), hash.expose());
         let is_last = step == AccessChange::Enable;
-        self.write(Command::of(Write::Access(step)), self.node.deadline()).await?;
+        self.write(&Command::of(Write::Access(step)), self.node.deadline()).await?;
         if is_last {
             tracing::info!(
                 "authentication is enabled, and root has the password of initial_root_password_hash"

@@ -73,7 +73,7 @@ impl Service {
         deadline: Deadline,
     ) -> Result<String, Error> {
         let login = Write::Login { name: name.to_owned(), token: fingerprint(letters), at };
-        self.write(Command::of(login), deadline).await?;
+        self.write(&Command::of(login), deadline).await?;
         // The login is applied here, so that its place in the log is no later.
         let index = self.node.store.applied_index().load(Ordering::Acquire);
         Ok(format!("{letters}.{index}"))
@@ -89,7 +89,7 @@ impl Service {
         let letters = random_letters().map_err(|error| self.node.internal(error))?;
         let key = format!("{MEMBERS_KEY}{letters}");
         let sharing = Command::of(Write::Access(AccessChange::ShareKey { key }));
-        self.write(sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
+        self.write(&sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
     }
 }
 

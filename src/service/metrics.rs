@@ -301,6 +301,11 @@ impl Service {
         out.counter("reads_local", "Local reads", counters.reads_local.get());
         out.counter("read_index_rounds", "Confirmations shared by reads", counters.read_index_rounds.get());
         out.counter("txns", "Transactions asked of this node", requests.txns.get());
+        out.counter(
+            "slow_requests",
+            "Reads and writes that took longer than slow_request_ms",
+            requests.slow.count(),
+        );
         out.gauge("leases", "Leases that live", self.node.store.leases().len());
         out.gauge("alarms", "Alarms that are raised", self.node.known_alarms().len());
         out.counter("lease_renewals", "Leases renewed through this node", self.leases.renewed.get());

@@ -93,7 +93,7 @@ impl Service {
         let leases = Leases::start(&consensus, gate.refusals.clone());
         let backups = Backups::start(&members, gate.refusals.clone());
         let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
-        let stats = Stats::new();
+        let stats = Stats::new(&node.config.logging);
         let service =
             Arc::new(Self { node, consensus, members, leases, backups, upkeep, watch, logins, gate, stats });
         if service.node.awaits_root() {

@@ -9,6 +9,8 @@ use parking_lot::Mutex;
 use super::openings::Reach;
 use super::prefix_load::Heat;
 use super::timeline::Timeline;
+use crate::config::LoggingConfig;
+use crate::edge::visits::SlowRequests;
 use crate::error::Error;
 use crate::metrics::{Counter, Figures, Histogram};
 
@@ -19,6 +21,7 @@ pub(super) struct Stats {
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
+    pub(super) slow: SlowRequests,
     /// The keys that reads and writes are for.
     pub(super) heat: Heat,
     /// The last hour of all members.
@@ -67,13 +70,14 @@ const TROUBLES: [&str; 6] =
     ["internal", "no_space", "not_leader", "outcome_unknown", "overloaded", "unavailable"];
 
 impl Stats {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(logging: &LoggingConfig) -> Self {
         Self {
             started: Instant::now(),
             writes: Counter::default(),
             write_times: Histogram::default(),
             write_failures: Failures::default(),
             txns: Counter::default(),
+            slow: SlowRequests::new(logging),
             heat: Heat::new(tokio::time::Instant::now()),
             timeline: Timeline::default(),
             more_figures: OnceLock::new(),

@@ -9,11 +9,11 @@ use crate::error::Error;
 
 impl Service {
     /// Commits and applies a command whose author is allowed to ask for it, or is this node.
-    pub(super) async fn write(&self, command: Command, deadline: Deadline) -> Result<Outcome, Error> {
+    pub(super) async fn write(&self, command: &Command, deadline: Deadline) -> Result<Outcome, Error> {
         let counters = &self.stats;
         counters.writes.increment();
         let begun = Instant::now();
-        let result = self.write_inner(&command, deadline).await;
+        let result = self.write_inner(command, deadline).await;
         match &result {
             Ok(_) => counters.write_times.observe(begun.elapsed()),
             Err(error) => counters.write_failures.add(error),

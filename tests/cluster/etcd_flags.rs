@@ -42,6 +42,10 @@ impl Member {
 
     /// Starts it for the cluster of `members`, which is to be in this state.
     fn start(&mut self, members: &str, state: &str) {
+        self.start_with(members, state, &[]);
+    }
+
+    fn start_with(&mut self, members: &str, state: &str, flags: &[&str]) {
         let mut command = Command::new(binary());
         // Both ways to say that it stands for one.
         if self.name == "b" {
@@ -61,7 +65,7 @@ impl Member {
         ] {
             command.arg(format!("--{flag}={value}"));
         }
-        command.arg("--data-dir").arg(self.data());
+        command.arg("--data-dir").arg(self.data()).args(flags);
         let log = File::options().create(true).append(true).open(self.log()).unwrap();
         command.env_clear().stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.process = Some(command.kill_on_drop(true).spawn().unwrap());
@@ -260,6 +264,37 @@ async fn a_gateway_passes_clients_on_to_the_member_that_runs() {
     gateway.process = Some(running);
     gateway.signal(Signal::TERM);
     assert_eq!(gateway.ended().await.signal(), Some(Signal::TERM.as_raw()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_tells_of_slow_requests_and_at_debug_of_all_with_keys_and_without_values() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new(folder.path(), "a");
+    let flags = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns", "--log-level=debug"];
+    member.start_with(&format!("a={}", member.peer_url), "new", &flags);
+    member.lines_up_to("ready to serve client requests").await;
+    // The key `a` with the value `secret`, and the range from `a` to `b`.
+    member.ask("/v3/kv/put", &json!({ "key": "YQ==", "value": "c2VjcmV0" })).await.unwrap();
+    member.ask("/v3/kv/range", &json!({ "key": "YQ==", "range_end": "Yg==" })).await.unwrap();
+    member.signal(Signal::TERM);
+    let lines = member.lines_up_to("stopped").await;
+    let (put, range) =
+        (r#"[{"right":"write","key":"a"}]"#, r#"[{"right":"read","key":"a","range_end":"b"}]"#);
+    let told = |level: &str, message: &str, name: &str| -> Vec<_> {
+        let lines = lines.iter().filter(|line| line["level"] == level && line["msg"] == message);
+        lines.filter(|line| line["took"].is_string()).map(|line| json!([line[name], line["keys"]])).collect()
+    };
+    for message in ["apply request took too long", "request stats"] {
+        assert_eq!(
+            told("warn", message, "request"),
+            [json!(["put", put]), json!(["read-only range", range])]
+        );
+    }
+    let calls = [json!(["/etcdserverpb.KV/Put", put]), json!(["/etcdserverpb.KV/Range", range])];
+    assert_eq!(told("debug", "request stats", "call"), calls);
+    assert!(lines.iter().any(|line| line["msg"] == "start: the state is open"));
+    let log = fs::read_to_string(member.log()).unwrap();
+    assert!(!log.contains("c2VjcmV0") && !log.contains("\"secret"), "{log}");
 }
 
 /// Runs a command of `kvorum`, which has to succeed.

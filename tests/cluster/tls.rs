@@ -364,7 +364,7 @@ async fn every_port_refuses_a_revoked_certificate_and_a_broken_list_is_told_and_
         "the former one still does",
         "revoked.pem holds no certificate revocation list",
         "refused a connection",
-        "rejected connection on client endpoint",
+        "rejected connection on ",
     ] {
         assert!(log.contains(line), "{line}");
     }

@@ -399,6 +399,11 @@ impl Line {
         let _ = request.ask(&mut note);
     }
 
+    /// The keys as the access log has them, for a line of the node's own log; `None` if there are none.
+    pub(super) fn keys(&self) -> Option<String> {
+        serde_json::to_string(&self.touched).ok().filter(|_| !self.touched.is_empty())
+    }
+
     /// Takes note of who asks.
     pub(super) fn name(&mut self, author: Option<&Author>) {
         match author {

@@ -12,7 +12,7 @@ use crate::config::{ConfigError, Limits, Options, ServeArgs};
 const HOUR_MS: u64 = 3_600_000;
 
 /// Every option that is a number, and the values that it may have beside suitable others.
-const NUMBERS: [(&str, RangeInclusive<u64>); 35] = [
+const NUMBERS: [(&str, RangeInclusive<u64>); 36] = [
     ("heartbeat_interval_ms", 10..=60_000),
     ("election_timeout_min_ms", 20..=599_999),
     ("election_timeout_max_ms", 21..=600_000),
@@ -28,6 +28,7 @@ const NUMBERS: [(&str, RangeInclusive<u64>); 35] = [
     ("max_user_inflight_bytes", 0..=1 << 40),
     ("request_timeout_ms", 1..=HOUR_MS),
     ("shutdown_timeout_ms", 1..=HOUR_MS),
+    ("slow_request_ms", 1..=HOUR_MS),
     ("idempotency_ttl_ms", 1..=30 * 24 * HOUR_MS),
     ("learner_catch_up_timeout_ms", 1..=24 * HOUR_MS),
     ("snapshot_log_entries", 1..=1_000_000_000),

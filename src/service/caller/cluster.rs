@@ -315,7 +315,7 @@ impl Caller {
     }
 
     async fn write_card(&self, change: MemberChange) -> Result<(), Error> {
-        let outcome = self.service.write(Command::of(Write::Member(change)), self.deadline()).await?;
+        let outcome = self.service.write(&Command::of(Write::Member(change)), self.deadline()).await?;
         if outcome.result != OutcomeResult::Nothing {
             return Err(self.service.node.unexpected("a change of a member's card"));
         }

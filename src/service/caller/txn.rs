@@ -55,9 +55,9 @@ impl Caller {
     }
 
     async fn read_txn(&self, txn: Txn, consistency: Consistency) -> Result<(i64, TxnOutcome), Error> {
-        let reading = self.begin_read(Request::Txn(&txn), consistency).await?;
         let (at_once, txn) = (reads_single_keys(&txn), Arc::new(txn));
         let asked = Arc::clone(&txn);
+        let reading = self.begin_read(Request::Txn(&asked), consistency).await?;
         let read = move |store: &Store, room: &mut Room, meter: &Meter<'_>| store.read_txn(&txn, room, meter);
         let ((revision, done), room) =
             self.read_into_room(reading.deadline, at_once, MAX_ANSWER_BYTES, read).await?;

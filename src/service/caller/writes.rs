@@ -46,18 +46,19 @@ impl Caller {
             check_value(value_bytes, self.limits())?;
         }
         let author = self.begin_write(&command).await?;
+        let command = command.by(author.clone());
+        let _timed = self.service.stats.slow.time(Request::Write(&command), self.from);
         let entered = self.enter_write(&command, &author);
         let _place = entered.inspect_err(|refusal| self.service.stats.refuse_write(refusal))?;
         self.service.stats.heat.note(Request::Write(&command));
-        if author != Author::Anyone || !self.has_shown_something() {
-            return self.service.write(command.by(author), self.deadline()).await;
-        }
-        match self.service.write(command.clone().by(author), self.deadline()).await {
+        match self.service.write(&command, self.deadline()).await {
             // This node did not know yet that callers are asked who they are.
-            Err(Error::Access(AccessRefusal::Anonymous)) => {
+            Err(Error::Access(AccessRefusal::Anonymous))
+                if author == Author::Anyone && self.has_shown_something() =>
+            {
                 self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 let author = self.begin_write(&command).await?;
-                self.service.write(command.by(author), self.deadline()).await
+                self.service.write(&command.clone().by(author), self.deadline()).await
             }
             written => written,
         }
