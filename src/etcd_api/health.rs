@@ -169,7 +169,7 @@ impl Check {
             }
             Self::SerializableRead => condition.readable().await,
             Self::LinearizableRead => condition.confirmed().await,
-            Self::NonLearner if condition.is_learner() => Err("this member is a learner".to_owned()),
+            Self::NonLearner if condition.is_learner() => Err("not supported for learner".to_owned()),
             Self::NonLearner => Ok(()),
         }
     }
@@ -285,7 +285,8 @@ impl Probe {
     }
 }
 
-/// As etcd's `/health` has it: no raised alarm but those `excluded`, and a read is answered.
+/// As etcd's `/health` has it: no raised alarm but those `excluded`, and a read is answered. The reasons are
+/// etcd's too, because scripts compare them; `/readyz` tells more.
 async fn why_unhealthy(
     condition: &dyn Condition,
     excluded: &BTreeSet<String>,
@@ -295,7 +296,11 @@ async fn why_unhealthy(
     if let Some(kind) = raised.find(|kind| !excluded.contains(kind)) {
         return Err(format!("ALARM {kind}"));
     }
-    if is_serializable { condition.readable().await } else { condition.confirmed().await }
+    if !is_serializable && !condition.has_leader() {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    let read = if is_serializable { condition.readable().await } else { condition.confirmed().await };
+    read.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
 fn json(status: StatusCode, body: &impl Serialize) -> Response<Body> {

@@ -139,7 +139,7 @@ async fn readiness_is_told_check_by_check() {
     fixture.node.is_learner.store(true, Ordering::Relaxed);
     *fixture.node.alarms.lock() = vec![Alarm { kind: AlarmKind::Corrupt, member: 7 }];
     let told = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
-                [-]linearizable_read failed: no leader\n[-]non_learner failed: this member is a learner\n";
+                [-]linearizable_read failed: no leader\n[-]non_learner failed: not supported for learner\n";
     assert_eq!(fixture.probe("/readyz").await, (503, told.to_owned()));
     let but_one = "/readyz?exclude=data_corruption&exclude=non_learner&exclude=of_another_version";
     let told = "[+]serializable_read ok\n[-]linearizable_read failed: no leader\n";
@@ -153,7 +153,7 @@ async fn readiness_is_told_check_by_check() {
 async fn a_node_without_a_leader_is_alive() {
     let fixture = Fixture::new();
     fixture.node.has_leader.store(false, Ordering::Relaxed);
-    let unhealthy = (503, r#"{"health":"false","reason":"no leader"}"#.to_owned());
+    let unhealthy = (503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#.to_owned());
     assert_eq!(fixture.probe("/health").await, unhealthy);
     let healthy = (200, r#"{"health":"true","reason":""}"#.to_owned());
     for alive in ["/health?serializable=true", "/health?exclude=NOSPACE&serializable=true"] {
@@ -162,7 +162,8 @@ async fn a_node_without_a_leader_is_alive() {
     assert_eq!(fixture.probe("/livez").await, ok());
 
     fixture.node.is_readable.store(false, Ordering::Relaxed);
-    assert_eq!(fixture.probe("/health?serializable=true").await.0, 503);
+    let unread = (503, r#"{"health":"false","reason":"RANGE ERROR:broken"}"#.to_owned());
+    assert_eq!(fixture.probe("/health?serializable=true").await, unread);
     assert_eq!(fixture.probe("/livez").await, (503, "[-]serializable_read failed: broken\n".to_owned()));
 }
 

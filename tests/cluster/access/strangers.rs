@@ -107,13 +107,17 @@ async fn strangers_learn_that_there_is_no_leader_and_not_why() {
         ask(addr, "/ready", Some("bad")),
         ask(addr, "/v1/kv/b/1", Some(&guess)),
         ask(addr, "/v1/status", Some(early)),
-        ask(&etcd, "/health", None),
         ask(&etcd, "/readyz", None),
     ];
     let words = "no leader; `kvorum status` tells a user why";
     for told in join_all(asked).await {
         assert!(told.contains(words) && !told.contains("node "), "{told}");
     }
+    let told = ask(&etcd, "/health", None).await;
+    assert!(
+        told.contains("\"RAFT NO LEADER\"") || told.contains(&format!("\"RANGE ERROR:{words}\"")),
+        "{told}"
+    );
     let told = ask(addr, "/ready", Some(&callers.nobody)).await;
     assert!(!told.contains(words), "{told}");
 }
