@@ -65,7 +65,19 @@ impl Form {
 /// Names and values that tell figures of one name apart.
 pub type Labels = Vec<(&'static str, String)>;
 
-#[derive(Debug)]
+/// The difference between a figure and its [copy](Figures::copy), besides the name.
+#[derive(Debug, Clone, Copy)]
+pub enum Recast {
+    /// There is none.
+    Same,
+    /// A counter becomes a gauge.
+    Gauge,
+    /// Its label for a node gets this name, and the id in hexadecimal form. Node 0, which stands for those
+    /// that have not said who they are, is left out.
+    Peer(&'static str),
+}
+
+#[derive(Debug, Clone)]
 enum Value {
     Counter(u64),
     Seconds(f64),
@@ -173,6 +185,33 @@ impl Figures {
         self.add_process("cpu_seconds", "Time on processors, in seconds", Value::Seconds(usage.cpu_seconds));
         let started = "When the process started, in seconds since 1970";
         self.add_process("start_time_seconds", started, Value::Moment(usage.started));
+    }
+
+    /// Adds the figure that `from` has under the name `old`, if it has one, under the name `new`.
+    pub fn copy(&mut self, from: &Self, old: &str, new: &str, recast: Recast) {
+        let is_it = |family: &&Family| family.name.strip_prefix(from.prefix).unwrap_or(&family.name) == old;
+        let Some(Family { help, values, .. }) = from.families.iter().find(is_it) else { return };
+        let hexadecimal = |id: &String| id.parse::<u64>().map_or_else(|_| id.clone(), |id| format!("{id:x}"));
+        let is_nobody =
+            |labels: &Labels| matches!(recast, Recast::Peer(_)) && labels.iter().any(|(_, id)| id == "0");
+        let values =
+            values.iter().filter(|(labels, _)| !is_nobody(labels)).cloned().map(|(labels, value)| {
+                match (recast, value) {
+                    (Recast::Gauge, Value::Counter(count)) => (labels, Value::Gauge(count.cast_signed())),
+                    (Recast::Peer(name), value) => {
+                        (labels.iter().map(|(_, id)| (name, hexadecimal(id))).collect(), value)
+                    }
+                    (Recast::Same | Recast::Gauge, value) => (labels, value),
+                }
+            });
+        self.add(new, help, values);
+    }
+
+    /// Sorts the labels of all figures by name, as Go's programs do: scripts search their text.
+    pub fn sort_labels(&mut self) {
+        for (labels, _) in self.families.iter_mut().flat_map(|family| &mut family.values) {
+            labels.sort_unstable();
+        }
     }
 
     /// Takes figures out again, by the names under which they were added.
@@ -303,6 +342,15 @@ mod tests {
         let text = figures.encode(Form::Classic);
         assert!(text.contains("\nother_leader 1\n"), "{text}");
         assert!(text.contains("# TYPE process_cpu_seconds_total counter\n"), "{text}");
+    }
+
+    #[test]
+    fn copies_name_peers_in_hexadecimal_form_and_leave_out_the_unknown() {
+        let (mut own, mut other) = (Figures::default(), Figures::plain());
+        own.counters("sent", "Bytes", ["0", "255"].map(|id| (vec![("peer", id.to_owned())], 3)));
+        other.copy(&own, "sent", "bytes", Recast::Peer("To"));
+        let text = "# HELP bytes_total Bytes\n# TYPE bytes_total counter\nbytes_total{To=\"ff\"} 3\n";
+        assert_eq!(other.encode(Form::Classic), text);
     }
 
     #[test]

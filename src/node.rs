@@ -364,6 +364,7 @@ fn etcd_api(config: &Config, service: &Arc<Service>, runtime: Handle, origins: A
         gate: Arc::clone(&service.gate),
         body_patience: config.limits.request_timeout,
         origins,
+        extensive_metrics: config.serving.extensive_metrics,
     };
     EtcdApi::new(services::all(&context), service.clone(), options)
 }

@@ -101,6 +101,8 @@ pub struct ServingConfig {
     pub idempotency_ttl: Duration,
     /// Threads that serve HTTP, at least one.
     pub http_workers: usize,
+    /// Whether the metrics on etcd's port have the times of calls.
+    pub extensive_metrics: bool,
 }
 
 impl ServingConfig {
@@ -112,6 +114,7 @@ impl ServingConfig {
             shutdown_timeout: named!(options.shutdown_timeout_ms).millis(1..=HOUR_MS)?,
             idempotency_ttl: named!(options.idempotency_ttl_ms).millis(1..=30 * 24 * HOUR_MS)?,
             http_workers: named!(options.http_workers).zero_is(clients_share(cores)).count(1..=1_024)?,
+            extensive_metrics: named!(options.extensive_metrics).required()?,
         };
         serving.validate_origins().map(|()| serving)
     }

@@ -227,6 +227,10 @@ options! {
     #[arg(env = "KVORUM_SLOW_REQUEST_MS", value_name = "MS", help_heading = LOGGING)]
     slow_request_ms: u64 = Some(100);
 
+    /// Adds the times of calls to the metrics on etcd's port, as etcd's --metrics=extensive does (default false)
+    #[arg(env = "KVORUM_EXTENSIVE_METRICS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = LOGGING)]
+    extensive_metrics: bool = Some(false);
+
     /// Longest key (default 4096)
     #[arg(env = "KVORUM_MAX_KEY_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_key_bytes: ByteSize = Some(ByteSize(4_096));

@@ -9,5 +9,7 @@ pub(crate) struct ConsensusCounters {
     pub(crate) reads_linearizable: Counter,
     pub(crate) reads_local: Counter,
     pub(crate) read_index_rounds: Counter,
+    pub(crate) read_index_slow: Counter,
+    pub(crate) read_index_failed: Counter,
     pub(crate) leader_changes: Counter,
 }

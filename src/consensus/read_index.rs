@@ -31,6 +31,8 @@ use crate::{NodeId, Raft};
 const POLL: Duration = Duration::from_millis(5);
 /// How often readers may gather before a round goes without those that would still come.
 const MAX_TURNS: usize = 8;
+/// A round that takes longer counts as slow.
+const SLOW: Duration = Duration::from_millis(500);
 
 /// How long ago a majority may have followed a leader that still counts as one, at least.
 const LATELY: Duration = Duration::from_secs(1);
@@ -141,11 +143,18 @@ impl ReadIndex {
                 }
                 std::mem::take(&mut queue.waiting)
             };
-            self.inner.counters.read_index_rounds.increment();
+            let (counters, begun) = (&self.inner.counters, Instant::now());
+            counters.read_index_rounds.increment();
             let answer = match which {
                 Which::Own => self.ask_leader().await,
                 Which::Led => self.confirm().await,
             };
+            if begun.elapsed() > SLOW {
+                counters.read_index_slow.increment();
+            }
+            if answer.is_err() {
+                counters.read_index_failed.increment();
+            }
             for reader in waiting {
                 let _ = reader.send(answer.clone());
             }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metrics::{Counter, Figures, Histogram, Labels};
+use crate::metrics::{Buckets, Counter, Figures, Histogram, Labels};
 
 /// The calls of one route or method.
 #[derive(Debug)]
@@ -43,6 +43,11 @@ impl Tally {
         Passage { tally: Arc::clone(self), begun: Instant::now(), took: None, outcome: gone }
     }
 
+    /// How long the calls took that have ended.
+    pub fn times(&self) -> Buckets {
+        self.times.read()
+    }
+
     /// Each outcome, and how often calls have had it.
     pub fn ended(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.ended.iter().map(|(outcome, count)| (*outcome, count.get()))
@@ -77,8 +82,6 @@ pub struct TallyNames {
     pub counts: Named,
     /// Its label for the outcome.
     pub outcome: &'static str,
-    /// An outcome that is shown before any call has had it.
-    pub always: Option<&'static str>,
     /// The figure of their times.
     pub times: Named,
 }
@@ -87,7 +90,7 @@ impl TallyNames {
     /// Adds `tallies`, each with the labels that tell it from the others.
     pub fn figures(&self, tallies: &[(Labels, &Tally)], out: &mut Figures) {
         let counts = tallies.iter().flat_map(|(labels, tally)| {
-            let shown = tally.ended().filter(|(outcome, count)| *count > 0 || self.always == Some(outcome));
+            let shown = tally.ended().filter(|(_, count)| *count > 0);
             shown.map(|(outcome, count)| {
                 ([&labels[..], &[(self.outcome, outcome.to_owned())]].concat(), count)
             })

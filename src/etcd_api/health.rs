@@ -23,9 +23,12 @@ use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::ETCD_LEVEL;
+use super::envelope::Envelope;
 use super::traffic::Traffic;
 use crate::command::{Alarm, AlarmKind};
+use crate::edge::connections::Pass;
 use crate::metrics::{Figures, Form};
+use crate::service::Credentials;
 
 /// A node that is probed.
 #[tonic::async_trait]
@@ -46,8 +49,9 @@ pub trait Condition: Send + Sync + 'static {
     /// The raised alarms that it knows of.
     fn alarms(&self) -> Vec<Alarm>;
 
-    /// Adds its figures under the names that etcd has for them.
-    fn figures(&self, out: &mut Figures);
+    /// Adds its figures under the names that etcd has for them, as far as a scraper may see them that has
+    /// `shown` these credentials, and has this `pass` if it came as a stranger.
+    async fn scrape(self: Arc<Self>, shown: Credentials, pass: Option<Arc<Pass>>, out: &mut Figures);
 }
 
 /// How often a watched health is looked at.
@@ -176,7 +180,6 @@ impl Check {
 }
 
 /// A question over HTTP that is no call.
-#[derive(Debug)]
 pub(super) enum Probe {
     Version,
     Health {
@@ -187,7 +190,7 @@ pub(super) enum Probe {
         checks: Vec<Check>,
         is_verbose: bool,
     },
-    Metrics(Form),
+    Metrics(Credentials, Option<Arc<Pass>>),
     /// It was asked by a method that asks nothing.
     Refused,
 }
@@ -216,9 +219,12 @@ impl Probe {
         let probe = match uri.path() {
             "/version" => Self::Version,
             "/metrics" => {
-                let accept = request.headers().get_all(header::ACCEPT).iter();
-                let form = Form::asked(accept.filter_map(|line| line.to_str().ok()));
-                Self::Metrics(form.unwrap_or(Form::Classic))
+                let envelope = Envelope::of(request.extensions());
+                let shown = request.headers().get(header::AUTHORIZATION);
+                let shown =
+                    shown.map(|shown| Credentials::of_authorization(shown.to_str().unwrap_or_default()));
+                let shown = Credentials { client: envelope.client.clone(), ..shown.unwrap_or_default() };
+                Self::Metrics(shown, envelope.pass().cloned())
             }
             "/health" => {
                 let is_serializable = query().any(|(name, value)| name == "serializable" && value == "true");
@@ -234,14 +240,21 @@ impl Probe {
         Some(if may_ask { probe } else { Self::Refused })
     }
 
-    pub(super) async fn answer(self, condition: &dyn Condition, traffic: &Traffic) -> Response<Body> {
+    /// The same without the password or token that it shows. A port for probes is often open to those whom
+    /// the clients' port keeps out, and must not let them guess passwords.
+    pub(super) fn without_secrets(self) -> Self {
+        let Self::Metrics(shown, pass) = self else { return self };
+        Self::Metrics(Credentials { client: shown.client, ..Credentials::default() }, pass)
+    }
+
+    pub(super) async fn answer(self, node: Arc<dyn Condition>, traffic: &Traffic) -> Response<Body> {
+        let condition = &*node;
         match self {
-            Self::Metrics(form) => {
+            Self::Metrics(shown, pass) => {
                 let mut figures = Figures::plain();
-                condition.figures(&mut figures);
-                traffic.etcd_figures(&mut figures);
-                figures.process();
-                with_body(StatusCode::OK, form.content_type(), figures.encode(form))
+                node.scrape(shown, pass, &mut figures).await;
+                // etcd serves no other form, and some of its names break the rules of OpenMetrics.
+                with_body(StatusCode::OK, Form::Classic.content_type(), traffic.etcd_text(figures))
             }
             Self::Version => {
                 let version =
@@ -250,8 +263,12 @@ impl Probe {
             }
             Self::Health { excluded, is_serializable } => {
                 match why_unhealthy(condition, &excluded, is_serializable).await {
-                    Ok(()) => json(StatusCode::OK, &HealthBody { health: "true", reason: "" }),
+                    Ok(()) => {
+                        traffic.healthy.increment();
+                        json(StatusCode::OK, &HealthBody { health: "true", reason: "" })
+                    }
                     Err(reason) => {
+                        traffic.unhealthy.increment();
                         let body = HealthBody { health: "false", reason: &reason };
                         json(StatusCode::SERVICE_UNAVAILABLE, &body)
                     }

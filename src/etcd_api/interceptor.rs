@@ -31,7 +31,7 @@ use super::envelope::Envelope;
 use super::leaving::{Leaving, Remade, trailers};
 use super::metered::Metered;
 use super::refusals::{no_leader, stopped, too_many};
-use super::traffic::{OTHER, Traffic, name_of};
+use super::traffic::{MAY_WAIT, OTHER, Traffic, name_of};
 use super::waiting::{Standing, Waiting};
 use super::{Dispatch, MAX_STREAMED_BYTES, ResponseFuture};
 use crate::edge::bound::Bound;
@@ -41,9 +41,6 @@ use crate::edge::inflight::AnswerBytes;
 use crate::edge::pool::Permit;
 use crate::edge::tally::Passage;
 use crate::edge::visits::{Front, Visit};
-
-/// The simple calls that may wait for what others do.
-const MAY_WAIT: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The call whose request may become much larger than it is.
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -111,11 +108,12 @@ impl Interceptor {
     pub(super) fn new(
         services: Dispatch,
         gate: Arc<Gate>,
+        traffic: Traffic,
         max_message_bytes: usize,
         body_patience: Duration,
         has_leader: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
-        let (traffic, has_leader) = (Arc::new(Traffic::new(&gate)), Box::new(has_leader));
+        let (traffic, has_leader) = (Arc::new(traffic), Box::new(has_leader));
         let closed = watch::Sender::new(false);
         let shared = Shared { services, gate, traffic, max_message_bytes, body_patience, has_leader, closed };
         Self { shared: Arc::new(shared), is_inner: false }
@@ -271,6 +269,7 @@ impl Service<Request<Body>> for Interceptor {
         let streams = method.is_none_or(|method| method.client_streaming || method.server_streaming);
         let head_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        self.traffic().note_client(streams, request.headers());
         let leader = self.check_leader(streams, request.headers());
         let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
         let connection = envelope.connection.clone();
@@ -297,13 +296,14 @@ impl Service<Request<Body>> for Interceptor {
         let bytes = has_one_request.then(|| CallBytes::of(inflight, refusals));
         let remade = (self.is_inner && streams).then(|| (inflight.hold(), refusals.clone()));
         let (name, is_inner) = (call.name, self.is_inner);
+        let traffic = streams.then(|| Arc::clone(self.traffic()));
         let is_gzip = take_gzip(request.headers_mut());
         let is_examined = pass.is_some() && has_one_request && !is_inner;
         let examination = is_examined.then(|| Envelope::examination(&request)).flatten();
         let mut answer = self.shared.services.call(request.map(|body| {
             let Some(bytes) = &bytes else {
                 let body = if let Some(meter) = upload { Body::new(Metered { body, meter }) } else { body };
-                let body = self.streamed(body);
+                let body = self.streamed(self.traffic().receiving(name, body));
                 if !is_gzip {
                     return body;
                 }
@@ -338,6 +338,7 @@ impl Service<Request<Body>> for Interceptor {
                 if call.code.is_some() {
                     return body;
                 }
+                let body = if let Some(traffic) = traffic { traffic.sending(name, body) } else { body };
                 let body = match remade {
                     Some((held, refusals)) => Body::new(Remade::new(body, held, refusals)),
                     None => body,
@@ -486,7 +487,10 @@ mod tests {
 
     fn interceptor(has_leader: bool) -> Interceptor {
         let gate = crate::etcd_api::tests::gate(2, &InflightBytes::new(1 << 20));
-        Interceptor::new(Dispatch::default(), gate, 1 << 10, Duration::from_secs(1), move || has_leader)
+        let traffic = Traffic::new(&gate, false);
+        Interceptor::new(Dispatch::default(), gate, traffic, 1 << 10, Duration::from_secs(1), move || {
+            has_leader
+        })
     }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {

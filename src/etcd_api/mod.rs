@@ -101,6 +101,8 @@ pub struct EtcdOptions {
     pub body_patience: Duration,
     /// The web pages that may call.
     pub origins: Arc<Origins>,
+    /// Whether `/metrics` has the times of calls.
+    pub extensive_metrics: bool,
 }
 
 /// A body of a call that another front carries.
@@ -135,8 +137,10 @@ impl EtcdApi {
             .with(v1alpha.build_v1alpha().expect("the descriptors were compiled with this crate"));
         let node = Arc::clone(&condition);
         let limit = max_message_bytes(options.max_request_bytes);
+        let (traffic, has_leader) =
+            (Traffic::new(&options.gate, options.extensive_metrics), move || node.has_leader());
         let calls =
-            Interceptor::new(services, options.gate, limit, options.body_patience, move || node.has_leader());
+            Interceptor::new(services, options.gate, traffic, limit, options.body_patience, has_leader);
         let limits = GatewayLimits {
             max_streamed_bytes: 2 * MAX_STREAMED_BYTES,
             // Base64 takes four bytes for three, and names and quotes take some.
@@ -197,7 +201,7 @@ impl EtcdApi {
         match Probe::of(&request) {
             Some(probe) => {
                 let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
-                Box::pin(async move { Ok(probe.answer(&*condition, &traffic).await) })
+                Box::pin(async move { Ok(probe.answer(condition, &traffic).await) })
             }
             None => self.json(request),
         }
@@ -206,13 +210,13 @@ impl EtcdApi {
     /// Answers a request at a place where probes alone are served.
     fn probe<B>(&self, request: &Request<B>) -> ResponseFuture {
         let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
-        let probe = Probe::of(request);
+        let probe = Probe::of(request).map(Probe::without_secrets);
         Box::pin(async move {
             let Some(probe) = probe else {
                 let unknown = Status::not_found("only health, version and metrics are served here");
                 return Ok(gateway::failed(&unknown));
             };
-            Ok(probe.answer(&*condition, &traffic).await)
+            Ok(probe.answer(condition, &traffic).await)
         })
     }
 

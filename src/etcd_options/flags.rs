@@ -71,7 +71,7 @@ flags! {
         "peer-trusted-ca-file" "peer-crl-file" "peer-cert-allowed-cn" "peer-cert-allowed-hostname"
         "cipher-suites" "tls-min-version" "tls-max-version" "auth-token" "auto-compaction-mode"
         "auto-compaction-retention" "logger" "log-outputs" "log-level" "log-format" "cors" "host-whitelist"
-        "config-file";
+        "metrics" "config-file";
     Kind::Urls, Fate::Heeded =>
         "listen-peer-urls" "listen-client-urls" "listen-client-http-urls" "listen-metrics-urls"
         "initial-advertise-peer-urls" "advertise-client-urls";
@@ -96,7 +96,7 @@ flags! {
         "grpc-keepalive-timeout" "raft-read-timeout" "raft-write-timeout" "corrupt-check-time"
         "compact-hash-check-time" "compaction-sleep-interval" "downgrade-check-time";
     Kind::Text, Fate::Needless =>
-        "backend-bbolt-freelist-type" "metrics" "client-cert-file" "client-key-file"
+        "backend-bbolt-freelist-type" "client-cert-file" "client-key-file"
         "log-rotation-config-json" "v2-deprecation";
 
     Kind::Text, Fate::Told("the log lies in the data folder; mount the fast disk there, at `log`") =>

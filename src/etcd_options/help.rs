@@ -74,6 +74,7 @@ const MEANINGS: &[(&str, &str)] = &[
     ("log-outputs", "stderr, stdout or files"),
     ("log-level", "debug, info, warn or error"),
     ("log-format", "json or console"),
+    ("metrics", "basic, or extensive for the times of calls"),
     ("warning-apply-duration", "reads and writes that take longer are logged; 100ms"),
     ("warning-unary-request-duration", "the same for the line `request stats`; 300ms"),
 ];

@@ -555,6 +555,7 @@ fn add_logging(values: &Values<'_>, own: &ServeArgs, options: &mut Options) -> R
     let is_text = values.text("log-format") == Some("console") || values.text("logger") == Some("capnslog");
     let is_chosen = values.text("log-format").is_some() || own.options.log_format.is_none();
     options.log_format = is_chosen.then_some(if is_text { LogFormat::Text } else { LogFormat::Etcd });
+    options.extensive_metrics = values.text("metrics").map(|detail| detail == "extensive");
     let Some(level) = values.text("log-level") else { return Ok(()) };
     let least = match level {
         // Of the node itself: the libraries below it would tell of each frame on each connection.

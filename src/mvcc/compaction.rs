@@ -21,11 +21,12 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::schema::{self, CHANGES, HISTORY, StoredChange, StoredValue, VALUES};
+use super::schema::{self, CHANGES, ChangeKind, HISTORY, StoredChange, StoredValue, VALUES};
 use super::view::{corrupt_change, corrupt_record};
 use super::{Change, Record, past};
 use crate::engine::{Batch, Db, Scan};
 use crate::error::StorageError;
+use crate::metrics::Counter;
 
 /// Changes that are looked through for one batch.
 const CHANGES_PER_BATCH: usize = 2_000;
@@ -50,6 +51,8 @@ struct Progress {
     changed: Condvar,
     /// True if something was removed since the last flush.
     has_removed: AtomicBool,
+    /// Former values and deletions that were removed.
+    versions: Counter,
 }
 
 #[derive(Debug)]
@@ -71,6 +74,7 @@ impl Reclaimer {
             state: Mutex::new(state),
             changed: Condvar::new(),
             has_removed: AtomicBool::new(false),
+            versions: Counter::default(),
         });
         #[cfg(not(feature = "simulation"))]
         let thread = {
@@ -96,6 +100,11 @@ impl Reclaimer {
             state.wanted = compacted;
             self.progress.changed.notify_all();
         }
+    }
+
+    /// How many former values and deletions it has removed.
+    pub(super) fn versions(&self) -> u64 {
+        self.progress.versions.get()
     }
 
     /// Waits until all below `compacted` is removed, but not past `until`; answers
@@ -212,7 +221,7 @@ impl Progress {
     fn reclaim(&self, db: &Db, compacted: i64) -> Result<bool, StorageError> {
         let (changes, history, values) = (db.family(CHANGES), db.family(HISTORY), db.family(VALUES));
         let mut from = Vec::new();
-        let mut batches = 0;
+        let (mut batches, done) = (0, self.state.lock().done);
         let mut stored_key = Vec::new();
         loop {
             if self.is_stopping() {
@@ -233,6 +242,10 @@ impl Progress {
                 let Change { main, sub, kind, key: name, .. } =
                     Change::of(key, &stored).map_err(corrupt_change)?;
                 if let Some(replaced) = stored.replaced {
+                    // The changes at the revision of the compaction before are still there, and were counted.
+                    if main > done {
+                        self.versions.add(1 + usize::from(kind == ChangeKind::Delete));
+                    }
                     let (record, value) = Record::decode(replaced).map_err(corrupt_record)?;
                     if let StoredValue::Apart(_) = value {
                         batch.delete(values, &schema::value_key(record.mod_revision, &name));

@@ -57,7 +57,7 @@ pub use schema::{ChangeKind, FORMAT_VERSION, OLDEST_REVISION};
 pub use store::Store;
 pub use txn::TxnLimits;
 pub use versions::{KeyVersion, Versions, VersionsQuery};
-pub use write::{Committed, PutDone, WriteSession};
+pub use write::{Committed, PutDone, Work, WriteSession};
 
 /// The result of a point read.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -144,6 +144,11 @@ impl Store {
         self.shared.reclaimer.as_ref().map_or(Ok(false), |reclaimer| reclaimer.wait(compacted, until))
     }
 
+    /// How many former values and deletions compactions have removed since the store was opened.
+    pub fn compacted_versions(&self) -> u64 {
+        self.shared.reclaimer.as_ref().map_or(0, Reclaimer::versions)
+    }
+
     /// A blob that was stored under `name` by [`WriteSession::set_meta`].
     pub fn meta(&self, name: &str) -> Result<Option<Bytes>, StorageError> {
         let found = self.shared.db.get(self.shared.family(schema::META), &schema::blob_cell(name))?;

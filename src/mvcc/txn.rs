@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use super::quota::Growth;
 use super::range::{Room, Source, holds, read_range};
-use super::{Extent, KeyValue, Meter, ReadError, WriteSession};
+use super::{Extent, KeyValue, Meter, ReadError, Work, WriteSession};
 use crate::command::{DeleteOp, Op, OpOutcome, PutOp, Rejection, Txn, TxnOutcome};
 use crate::error::StorageError;
 use crate::keyspace::{KeyRange, RangeRequest};
@@ -71,7 +71,10 @@ impl WriteSession<'_> {
         if let Some(rejection) = self.why_too_much(&plan)? {
             return Ok(Err(rejection));
         }
+        let operations = |work: &Work| work.puts + work.deletes + work.ranges;
+        let before = operations(self.work());
         let done = self.at_one_revision(|session| session.carry_out(&plan, wants_answers, room))?;
+        self.work().txns += usize::from(operations(self.work()) > before + 1);
         if room.is_short() {
             return Ok(Err(Rejection::AnswerForgotten { revision: self.revision() }));
         }
@@ -81,6 +84,7 @@ impl WriteSession<'_> {
     fn plan<'t>(&mut self, txn: &'t Txn, meter: &Meter<'_>) -> Result<Plan<'t>, ReadError> {
         let mut succeeded = true;
         for compare in &txn.compares {
+            self.work().ranges += usize::from(succeeded);
             succeeded = succeeded && holds(self, compare, meter)?;
         }
         let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -234,6 +238,7 @@ impl WriteSession<'_> {
                 // Nobody would hear of it.
                 Step::Op(Op::Range(_)) if !wants_answers => None,
                 Step::Op(Op::Range(request)) => {
+                    self.work().ranges += 1;
                     // It was looked through before.
                     let found = read_range(self, request, room, &Meter::unlimited());
                     let found = found.map_err(ReadError::into_trouble)?;
@@ -277,6 +282,7 @@ impl WriteSession<'_> {
         wants_answers: bool,
         room: &mut Room,
     ) -> Result<OpOutcome, StorageError> {
+        self.work().deletes += 1;
         let keys = self.keys_in(&delete.keys)?;
         let count = keys.len() as u64;
         let mut previous = Vec::new();
@@ -290,7 +296,7 @@ impl WriteSession<'_> {
                     previous.push(removed);
                 }
             }
-            self.delete(key)?;
+            self.remove(key)?;
         }
         Ok(OpOutcome::Deleted { revision: self.revision(), count, previous })
     }

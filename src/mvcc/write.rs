@@ -48,6 +48,34 @@ pub struct Committed {
     pub revisions: Option<Vec<RevisionEvents>>,
     /// Its changes of leases, in order.
     pub leases: Vec<LeaseChange>,
+    /// Its operations.
+    pub work: Work,
+}
+
+/// The operations of a batch, for monitoring. Nothing that is stored depends on them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Keys that were set.
+    pub puts: usize,
+    /// Deletions of a key or a range, also those that found nothing.
+    pub deletes: usize,
+    /// Compares and reads of transactions.
+    pub ranges: usize,
+    /// Transactions that carried out more than one operation.
+    pub txns: usize,
+    /// Leases that were granted.
+    pub grants: usize,
+}
+
+impl Work {
+    /// Counts the operations of another batch too.
+    pub fn add(&mut self, Self { puts, deletes, ranges, txns, grants }: Self) {
+        self.puts += puts;
+        self.deletes += deletes;
+        self.ranges += ranges;
+        self.txns += txns;
+        self.grants += grants;
+    }
 }
 
 /// A batch in the making. Its calls see what earlier ones did; nobody else sees
@@ -195,6 +223,11 @@ impl<'a> WriteSession<'a> {
         Ok(self.look(key)?.map_or(0, |record| record.head().mod_revision))
     }
 
+    /// The count of its operations.
+    pub fn work(&mut self) -> &mut Work {
+        &mut self.committed.work
+    }
+
     /// Whether nothing was changed yet.
     pub fn is_untouched(&self) -> bool {
         self.batch.is_empty() && self.dedup.is_empty()
@@ -233,6 +266,7 @@ impl<'a> WriteSession<'a> {
     /// Sets `key` to `value` and attaches it to `lease`, or to none if that is
     /// zero.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Result<PutDone, StorageError> {
+        self.work().puts += 1;
         let previous = self.touched(&key)?;
         let (revision, _) = self.next_position();
         let (create_revision, version) = match previous.as_ref().map(LazyRecord::head) {
@@ -248,6 +282,12 @@ impl<'a> WriteSession<'a> {
 
     /// Removes `key` and answers the revision; takes none and answers `None` if the key is absent.
     pub fn delete(&mut self, key: Bytes) -> Result<Option<i64>, StorageError> {
+        self.work().deletes += 1;
+        self.remove(key)
+    }
+
+    /// The same for one of the keys of a range, whose deletion counts as one.
+    pub(super) fn remove(&mut self, key: Bytes) -> Result<Option<i64>, StorageError> {
         let Some(previous) = self.touched(&key)? else { return Ok(None) };
         self.change(ChangeKind::Delete, &key, Some(&previous), None)?;
         self.records.insert(key, None);
@@ -538,7 +578,7 @@ impl<'a> WriteSession<'a> {
     pub fn commit(mut self) -> Result<Committed, StorageError> {
         self.quotas.add_to(&mut self.batch, self.families.meta);
         if self.is_untouched() {
-            return Ok(Committed::default());
+            return Ok(Committed { work: self.committed.work, ..Committed::default() });
         }
         self.add_in_order();
         self.batch.put(self.families.meta, HEAD_CELL, &self.head.encode());

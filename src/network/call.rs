@@ -37,9 +37,6 @@ use crate::service::{Caller, Contact, Credentials, Service, Sight};
 /// A body is given its time again for each further piece of this size.
 const BODY_PROGRESS_BYTES: usize = 64 << 10;
 
-/// How long it may take to find out who asks for figures, of which strangers get some too.
-const LOOK_PATIENCE: Duration = Duration::from_secs(2);
-
 /// The header by which a client says how many milliseconds it waits.
 const TIMEOUT: &str = "x-kvorum-timeout-ms";
 
@@ -118,7 +115,7 @@ impl OpenCall {
     /// The part of the cluster's state that the caller may look at. It is found out soon or not at all, as
     /// the answer must not wait for other nodes.
     pub(super) async fn sight(&self) -> Sight {
-        tokio::time::timeout(LOOK_PATIENCE, self.0.caller.sight()).await.unwrap_or(Sight::Outside)
+        self.0.caller.sight().await
     }
 
     /// As [`Call::query`].

@@ -100,7 +100,7 @@ pub(super) async fn metrics(call: OpenCall) -> Result<HttpResponse, Failure> {
     let sight = call.sight().await;
     match form {
         Some(form) => {
-            let text = call.node().prometheus(form, &sight);
+            let text = call.node().figures(&sight).encode(form);
             Ok(HttpResponse::Ok().content_type(form.content_type()).body(text))
         }
         None => Ok(HttpResponse::Ok().json(call.node().raft_metrics(&sight))),
@@ -115,6 +115,6 @@ pub(super) async fn metrics(call: OpenCall) -> Result<HttpResponse, Failure> {
 pub(super) async fn metrics_text(call: OpenCall) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
     let sight = call.sight().await;
-    let text = call.node().prometheus(Form::Classic, &sight);
+    let text = call.node().figures(&sight).encode(Form::Classic);
     Ok(HttpResponse::Ok().content_type(Form::Classic.content_type()).body(text))
 }

@@ -22,7 +22,6 @@ const STATUSES: [&str; 29] = [
 const NAMES: TallyNames = TallyNames {
     counts: ("http_requests", "Answered requests of the HTTP API, by route and status"),
     outcome: "status",
-    always: None,
     times: ("http_request_duration_seconds", "Requests until the answer's head was made"),
 };
 

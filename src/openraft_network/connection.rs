@@ -53,6 +53,8 @@ pub struct Peer {
     conflicts: Conflicts,
     /// Counts the heartbeats that the peer has taken.
     taken: watch::Sender<u64>,
+    /// The time after which the next heartbeat is late.
+    late_at: Option<tokio::time::Instant>,
 }
 
 impl Peer {
@@ -64,7 +66,17 @@ impl Peer {
         pace: Pace,
     ) -> Self {
         let (conflicts, taken) = (Conflicts::default(), watch::Sender::new(0));
-        Self { transport, target, addr, append_purpose, pace, failed: Default::default(), conflicts, taken }
+        Self {
+            transport,
+            target,
+            addr,
+            append_purpose,
+            pace,
+            failed: Default::default(),
+            conflicts,
+            taken,
+            late_at: None,
+        }
     }
 
     /// Its address now: it may have moved.
@@ -99,8 +111,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.append_purpose == Purpose::Heartbeat {
+            // Its time to live is the interval between heartbeats.
+            let now = tokio::time::Instant::now();
+            if self.late_at.replace(now + 2 * option.hard_ttl()).is_some_and(|late_at| now > late_at) {
+                self.transport.exchange(self.target).late_heartbeats.increment();
+            }
+        }
         // Openraft gives a heartbeat up when the next one is due. A call that is given up
         // takes its connection with it, and on a long way the next one would come no
         // further than to make another. So it goes on by itself, and a late answer counts

@@ -418,12 +418,13 @@ impl Inbound {
             let _ = go_on.send(());
         }
         let received = receiving.await.map_err(stopped)?;
-        let Received { vote, meta, dir } = received.map_err(|error| {
+        let Received { vote, meta, dir, syncing } = received.map_err(|error| {
             let ReceiveError::Damaged(why) = error else { return Refusal::Snapshot(error) };
             let refusal = Refusal::DamagedSnapshot { node: sender.node.unwrap_or_default(), why };
             tracing::error!("{refusal}");
             refusal
         })?;
+        self.inner.store.counters().snapshot_syncs.observe(syncing);
         if is_awaited {
             let store = self.inner.store.clone();
             let keeping = tasks::spawn_blocking(move || store.keep_state(&meta, &dir));

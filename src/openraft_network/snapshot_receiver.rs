@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 use std::path::{Component, Path};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvorum_manifest::Passing;
@@ -63,6 +64,8 @@ pub struct Received {
     pub meta: SnapshotMeta,
     /// Its files.
     pub dir: SnapshotDir,
+    /// How long they took to be synced.
+    pub syncing: Duration,
 }
 
 /// Reads the stream's pieces from `pieces` until the end frame and writes the
@@ -93,7 +96,7 @@ pub async fn receive(
     check_names(&files)?;
     check_room(&files, Room::of(snapshots)?.free)?;
     let dir = SnapshotDir::incoming(snapshots, name)?;
-    let mut passing = Passing::default();
+    let (mut passing, mut syncing) = (Passing::default(), Duration::ZERO);
     for file in &files {
         passing.begin(&file.name);
         let mut target = TargetFile::create(dir.path(), file)?;
@@ -108,7 +111,7 @@ pub async fn receive(
             passing.add(&data);
             target.write(&data)?;
         }
-        target.finish()?;
+        syncing += target.finish()?;
     }
     let SnapshotFrame::End { checksum } = frames.next().await? else {
         return Err(invalid("there is more than was announced"));
@@ -128,7 +131,7 @@ pub async fn receive(
     if found != meta {
         return Err(ReceiveError::Invalid(format!("it was announced as {meta:?} but holds {found:?}")));
     }
-    Ok(Received { vote, meta, dir })
+    Ok(Received { vote, meta, dir, syncing })
 }
 
 /// Reads what an earlier release wrote, which has no other checksums than those of its parts.
@@ -203,6 +206,7 @@ struct TargetFile<'a> {
     announced: &'a SnapshotFile,
     missing: u64,
     unsynced: u64,
+    syncing: Duration,
 }
 
 impl<'a> TargetFile<'a> {
@@ -213,7 +217,7 @@ impl<'a> TargetFile<'a> {
             .create_new(true)
             .open(&path)
             .map_err(|error| StorageError::file("creating", &path, &error))?;
-        Ok(Self { path, file, announced, missing: announced.size, unsynced: 0 })
+        Ok(Self { path, file, announced, missing: announced.size, unsynced: 0, syncing: Duration::ZERO })
     }
 
     fn write(&mut self, data: &[u8]) -> Result<(), ReceiveError> {
@@ -225,18 +229,21 @@ impl<'a> TargetFile<'a> {
         self.missing -= length;
         self.unsynced += length;
         if self.unsynced >= SYNC_EVERY_BYTES {
-            self.sync()?;
+            self.sync(File::sync_data)?;
         }
         Ok(())
     }
 
-    fn sync(&mut self) -> Result<(), ReceiveError> {
-        self.unsynced = 0;
-        self.file.sync_data().map_err(|error| StorageError::file("syncing", &self.path, &error).into())
+    fn sync(&mut self, how: fn(&File) -> std::io::Result<()>) -> Result<(), ReceiveError> {
+        let begun = Instant::now();
+        how(&self.file).map_err(|error| StorageError::file("syncing", &self.path, &error))?;
+        (self.unsynced, self.syncing) = (0, self.syncing + begun.elapsed());
+        Ok(())
     }
 
-    fn finish(self) -> Result<(), ReceiveError> {
-        self.file.sync_all().map_err(|error| StorageError::file("syncing", &self.path, &error).into())
+    /// Syncs the rest, and tells how long all syncs of the file took.
+    fn finish(mut self) -> Result<Duration, ReceiveError> {
+        self.sync(File::sync_all).map(|()| self.syncing)
     }
 }
 

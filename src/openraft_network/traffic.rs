@@ -17,6 +17,8 @@ pub struct Exchange {
     sent: Counter,
     received: Counter,
     failures: Counter,
+    /// Heartbeats that were sent too late.
+    pub(super) late_heartbeats: Counter,
     round_trips: Histogram,
 }
 
@@ -47,6 +49,7 @@ impl Exchange {
             sent_bytes: self.sent.get(),
             received_bytes: self.received.get(),
             failures: self.failures.get(),
+            late_heartbeats: self.late_heartbeats.get(),
             round_trips: self.round_trips.read(),
         }
     }
@@ -61,6 +64,8 @@ pub struct PeerFigures {
     pub received_bytes: u64,
     /// Calls that the peer did not answer.
     pub failures: u64,
+    /// Heartbeats that followed the one before by more than two intervals.
+    pub late_heartbeats: u64,
     /// How long heartbeats took, there and back.
     pub round_trips: Buckets,
 }

@@ -722,6 +722,7 @@ impl Caller {
         };
         self.service.node.refuse_if_corrupt()?;
         self.service.stats.heat.note(request);
+        self.service.stats.reads.ranges.increment();
         Ok(Reading { deadline, rules, _place: place, _timed: timed })
     }
 

@@ -1,6 +1,7 @@
 //! Figures for machines: the seed's JSON and Prometheus' text.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use openraft::ServerState;
 use serde_json::{Value, json};
@@ -8,48 +9,26 @@ use serde_json::{Value, json};
 use super::Service;
 use crate::NodeId;
 use crate::access::Author;
-use crate::keyspace::KeyRange;
-use crate::metrics::{Buckets, Figures, Form};
+use crate::deadline::Deadline;
+use crate::edge::client::Client;
+use crate::keyspace::{KeyRange, RangeRequest};
+use crate::metrics::Figures;
+use crate::mvcc::{Meter, Room, Store};
 use crate::openraft_network::traffic::PeerFigures;
 
-/// The figures of a node that any replicated store has, for fronts that name them otherwise.
+/// The figures of a node that only etcd's port tells.
 #[derive(Debug)]
 pub struct Vitals {
-    /// This node.
-    pub node_id: NodeId,
-    /// True if it has a leader.
-    pub has_leader: bool,
-    /// True if it leads.
-    pub is_leader: bool,
     /// True if it is a member without a vote.
     pub is_learner: bool,
-    /// How many leaders it saw begin.
-    pub leader_changes: u64,
-    /// Index of the last log entry that it knows to be committed.
-    pub committed_index: u64,
-    /// Index of the last applied one.
-    pub applied_index: u64,
     /// Writes that wait for their outcome.
     pub waiting_writes: usize,
     /// Writes that were in order, and that were not carried out or whose outcome is unknown.
     pub failed_writes: u64,
-    /// Its log and its state.
-    pub disk: DiskVitals,
-    /// The traffic between it and each peer.
-    pub peers: Vec<(NodeId, PeerFigures)>,
-}
-
-/// The figures of a node's disk.
-#[derive(Debug)]
-pub struct DiskVitals {
-    /// Synced writes of the log.
-    pub log_syncs: Buckets,
-    /// Batches in which entries were applied.
-    pub applies: Buckets,
-    /// Bytes of the state on disk; with a quota for it, those that count against that.
-    pub state_bytes: u64,
-    /// How large the state could get by the quota and on this disk before writes that add data are refused.
-    pub largest_state_bytes: u64,
+    /// Bytes of state and log on disk; with a quota for the state, those that count against it.
+    pub used_bytes: u64,
+    /// How many these may become, by the quota and on this disk, before writes that add data are refused.
+    pub most_bytes: u64,
 }
 
 /// How much of a node's figures somebody gets to see.
@@ -62,7 +41,19 @@ pub enum Sight {
 }
 
 /// The figures that tell of the keys.
-const CONTENTS: [&str; 4] = ["revision", "compacted_revision", "keys_estimate", "leases"];
+const CONTENTS: [&str; 8] = [
+    "revision",
+    "compacted_revision",
+    "compacted_versions",
+    "keys_estimate",
+    "store_puts",
+    "store_deletes",
+    "leases",
+    "leases_granted",
+];
+
+/// How long a scrape waits for the count of all keys. The next one goes on where this one has ended.
+const COUNTING: Duration = Duration::from_secs(1);
 
 impl Service {
     /// Raft's metrics as `/metrics` gives them in JSON.
@@ -95,39 +86,38 @@ impl Service {
         })
     }
 
-    /// The figures that other systems of this kind have too.
+    /// The figures that only etcd's port tells.
     pub fn vitals(&self) -> Vitals {
-        let metrics = self.node.metrics();
-        let index = |log_id: Option<crate::LogId>| log_id.map_or(0, |it| it.index);
-        let requests = &self.stats;
-        let waiting_writes = self.consensus.backlog.len();
-        let state_bytes = self.node.store.store().disk_bytes();
+        let on_disk = self.node.store.store().disk_bytes() + self.node.data.log_bytes();
         let space = &self.node.space;
-        let room = space.room().free.saturating_sub(space.reserve());
-        let by_disk = state_bytes.saturating_add(room);
-        let (state_bytes, largest_state_bytes) = match self.upkeep.allowance.read() {
-            // The part that counts, so that the two can be compared.
-            Some((used, most)) => (used, most.min(by_disk)),
-            None => (state_bytes, by_disk),
-        };
-        let (log_syncs, applies) = (self.node.log.metrics().syncs, self.node.store.counters().batches.read());
+        let by_disk = largest(on_disk, space.room().free, space.reserve());
+        // With a quota the part that counts, so that the two can be compared.
+        let (used_bytes, most) = self.upkeep.allowance.read().unwrap_or((on_disk, by_disk));
         Vitals {
-            node_id: metrics.id,
-            has_leader: self.consensus.readiness.leader().is_some(),
-            is_leader: metrics.state == ServerState::Leader,
             is_learner: self.consensus.is_learner(),
-            leader_changes: self.consensus.counters.leader_changes.get(),
-            committed_index: index(metrics.local_committed),
-            applied_index: index(metrics.last_applied),
-            waiting_writes,
-            failed_writes: requests.write_failures.troubles(),
-            disk: DiskVitals { log_syncs, applies, state_bytes, largest_state_bytes },
-            peers: self.node.transport.figures(),
+            waiting_writes: self.consensus.backlog.len(),
+            failed_writes: self.stats.write_failures.troubles(),
+            used_bytes,
+            most_bytes: most.min(by_disk),
         }
     }
 
-    /// The figures as text.
-    pub fn prometheus(&self, form: Form, sight: &Sight) -> String {
+    /// How many keys there are; `None` for strangers, and if the count takes too long. Only the first
+    /// count after a start looks at every key (`mvcc/counts.rs`).
+    pub async fn count_keys(&self, sight: &Sight) -> Option<u64> {
+        if *sight == Sight::Outside {
+            return None;
+        }
+        let all = RangeRequest { count_only: true, ..RangeRequest::of(KeyRange::all()) };
+        let count = move |store: &Store, meter: &Meter<'_>| store.read(&all, &mut Room::of(0), meter);
+        // All scrapers together take one caller's turns.
+        let scrapers = Client::default().holder();
+        let (_, found) = self.node.scan(scrapers, Deadline::after(COUNTING), count).await.ok()?;
+        Some(found.count)
+    }
+
+    /// The figures that a caller with this `sight` gets.
+    pub fn figures(&self, sight: &Sight) -> Figures {
         let mut figures = Figures::default();
         self.raft_figures(&mut figures);
         self.storage_figures(&mut figures);
@@ -147,7 +137,7 @@ impl Service {
             }
             Sight::Outside => figures.leave_out(&CONTENTS),
         }
-        figures.encode(form)
+        figures
     }
 
     fn raft_figures(&self, out: &mut Figures) {
@@ -199,8 +189,9 @@ impl Service {
             counts(|peer| peer.received_bytes),
         );
         out.counters("peer_failures", "Calls that a peer did not answer", counts(|peer| peer.failures));
-        let measured = peers.iter().filter(|(_, peer)| peer.round_trips.count() > 0);
-        let round_trips = measured.map(|(id, peer)| (label(id), peer.round_trips));
+        let late = peers.iter().map(|(_, peer)| peer.late_heartbeats).sum();
+        out.counter("raft_late_heartbeats", "Heartbeats that this node sent over two intervals apart", late);
+        let round_trips = peers.iter().map(|(id, peer)| (label(id), peer.round_trips));
         out.times_by("peer_round_trip_seconds", "Heartbeats to a peer, there and back", round_trips);
     }
 
@@ -210,6 +201,8 @@ impl Service {
         out.gauge("watch_watchers", "Watchers", watch.watchers);
         out.gauge("watch_unsynced_watchers", "Watchers that read from history to catch up", watch.unsynced);
         out.gauge("watch_queue_bytes", "Bytes of changes that wait for slow clients", watch.queue_bytes);
+        let queued = "Revisions that wait for slow clients, once for each watcher";
+        out.gauge("watch_queue_revisions", queued, self.watch.queued_revisions());
         out.gauge("watch_recent_bytes", "Bytes of the newest changes in memory", watch.recent_bytes);
         out.counter("watch_events", "Changes handed to watchers", watch.events);
         out.counter("watch_fell_behind", "Times that a watcher's client read too slowly", watch.fell_behind);
@@ -237,7 +230,25 @@ impl Service {
             "Snapshots installed from a peer",
             get(&apply.snapshots_installed),
         );
+        let syncs = "Syncs of the files of each snapshot from a peer";
+        out.times("snapshot_sync_duration_seconds", syncs, apply.snapshot_syncs.read());
+        let (work, reads) = (*apply.work.lock(), &self.stats.reads);
+        out.counter("store_puts", "Keys that were set", work.puts as u64);
+        out.counter("store_deletes", "Deletions of a key or a range", work.deletes as u64);
+        out.counter(
+            "store_ranges",
+            "Reads and compares of a key or a range",
+            work.ranges as u64 + reads.ranges.get(),
+        );
+        out.counter(
+            "store_txns",
+            "Transactions of more than one operation",
+            work.txns as u64 + reads.txns.get(),
+        );
+        out.counter("leases_granted", "Leases that were granted", work.grants as u64);
         let store = self.node.store.store();
+        let removed = "Former values and deletions that compactions removed";
+        out.counter("compacted_versions", removed, store.compacted_versions());
         out.gauge("feature_level", "Feature level that all members agreed on", store.feature_level());
         out.gauge("revision", "Revision of the data", store.revision());
         out.gauge("compacted_revision", "Newest compacted revision", store.compacted_revision());
@@ -300,6 +311,13 @@ impl Service {
         out.counter("reads_linearizable", "Linearizable reads", counters.reads_linearizable.get());
         out.counter("reads_local", "Local reads", counters.reads_local.get());
         out.counter("read_index_rounds", "Confirmations shared by reads", counters.read_index_rounds.get());
+        let slow = counters.read_index_slow.get();
+        out.counter("read_index_slow_rounds", "Confirmations that took over half a second", slow);
+        out.counter(
+            "read_index_failed_rounds",
+            "Confirmations that failed",
+            counters.read_index_failed.get(),
+        );
         out.counter("txns", "Transactions asked of this node", requests.txns.get());
         out.counter(
             "slow_requests",
@@ -315,5 +333,24 @@ impl Service {
             self.leases.expired.get(),
         );
         self.gate.figures(out);
+    }
+}
+
+/// The size that data of `used` bytes may grow to before `NOSPACE` is raised: it may have all that is `free`
+/// on its disk, but for the `reserve`.
+fn largest(used: u64, free: u64, reserve: u64) -> u64 {
+    used.saturating_add(free.saturating_sub(reserve))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quota_is_the_size_and_the_room_outside_the_reserve() {
+        assert_eq!(
+            [largest(100, 50, 20), largest(100, 19, 20), largest(100, u64::MAX, 0)],
+            [130, 100, u64::MAX]
+        );
     }
 }

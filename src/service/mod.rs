@@ -45,7 +45,6 @@ use crate::members::Members;
 pub use crate::members::join_request::{Application, NotTakenIn};
 pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};
-pub use crate::openraft_network::traffic::PeerFigures;
 use crate::upkeep::Upkeep;
 pub use crate::upkeep::integrity::{Call, Waiting, start_again_over};
 pub use crate::upkeep::snapshots::SnapshotInfo;

@@ -121,11 +121,6 @@ impl Service {
         self.http_urls()
     }
 
-    /// The bytes of the state that count against `quota_bytes`, and how many that are; `None` without it.
-    pub fn state_quota(&self) -> Option<(u64, u64)> {
-        self.upkeep.allowance.read()
-    }
-
     /// Whether authentication is enabled, as far as this node knows.
     pub fn asks_callers(&self) -> bool {
         self.node.awaits_root() || self.node.store.rules().is_enabled()

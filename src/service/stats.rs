@@ -21,6 +21,7 @@ pub(super) struct Stats {
     pub(super) write_times: Histogram,
     pub(super) write_failures: Failures,
     pub(super) txns: Counter,
+    pub(super) reads: Reads,
     pub(super) slow: SlowRequests,
     /// The keys that reads and writes are for.
     pub(super) heat: Heat,
@@ -32,6 +33,15 @@ pub(super) struct Stats {
     pub(super) certificate_days: OnceLock<CertificateDays>,
     /// The places at which the node listens.
     pub(super) reach: OnceLock<Reach>,
+}
+
+/// The reads of keys that never went through the log.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Keys and ranges that were read or compared.
+    pub(super) ranges: Counter,
+    /// Transactions with more than one of them.
+    pub(super) txns: Counter,
 }
 
 /// Adds figures to those of the service.
@@ -77,6 +87,7 @@ impl Stats {
             write_times: Histogram::default(),
             write_failures: Failures::default(),
             txns: Counter::default(),
+            reads: Reads::default(),
             slow: SlowRequests::new(logging),
             heat: Heat::new(tokio::time::Instant::now()),
             timeline: Timeline::default(),

@@ -48,7 +48,7 @@ use crate::access::Rules;
 use crate::engine::EngineOptions;
 use crate::error::StorageError;
 use crate::metrics::Histogram;
-use crate::mvcc::Store;
+use crate::mvcc::{Store, Work};
 use crate::{LogId, NodeId};
 
 /// Figures of the state machine that only go up.
@@ -64,6 +64,10 @@ pub struct ApplyCounters {
     pub snapshots_failed: AtomicU64,
     /// Snapshots installed from a peer.
     pub snapshots_installed: AtomicU64,
+    /// How long the files of each snapshot from a peer took to be synced.
+    pub snapshot_syncs: Histogram,
+    /// The operations of all batches.
+    pub work: Mutex<Work>,
 }
 
 /// The state machine of a node; clones share it.

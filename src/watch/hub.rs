@@ -63,6 +63,12 @@ impl WatchHub {
         self.hub.figures()
     }
 
+    /// How many revisions wait for clients, each counted once for each watcher. Looks at every session.
+    pub fn queued_revisions(&self) -> usize {
+        let queues: Vec<_> = self.hub.registry.lock().sessions.values().cloned().collect();
+        queues.iter().map(|queue| queue.revisions()).sum()
+    }
+
     /// Ends all sessions with [`super::WatchMessage::Closed`], and then the tasks.
     ///
     /// # Cancel safety

@@ -288,6 +288,11 @@ impl Queue {
         }
     }
 
+    /// How many revisions wait, each counted once for each watcher.
+    pub(super) fn revisions(&self) -> usize {
+        self.state.lock().revisions
+    }
+
     /// How many messages wait that say that a watcher was created or ended.
     pub(super) fn answers(&self) -> usize {
         self.state.lock().answers

@@ -297,6 +297,82 @@ async fn the_log_tells_of_slow_requests_and_at_debug_of_all_with_keys_and_withou
     assert!(!log.contains("c2VjcmV0") && !log.contains("\"secret"), "{log}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_figures_are_those_that_etcd_tells_after_the_same_work() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::new(folder.path(), "a");
+    member.start_with(&format!("a={}", member.peer_url), "new", &["--metrics=extensive"]);
+    member.lines_up_to("ready to serve client requests").await;
+    let [a, b, c, z] = ["YQ==", "Yg==", "Yw==", "eg=="];
+    let put = |key| json!({ "request_put": { "key": key } });
+    let exists = json!([{ "key": a, "target": "VERSION", "result": "GREATER", "version": 0 }]);
+    for (path, body) in [
+        ("kv/put", json!({ "key": a })),
+        ("kv/put", json!({ "key": a })),
+        ("kv/txn", json!({ "compare": exists, "success": [put(b), put(c)] })),
+        ("kv/txn", json!({ "compare": exists, "success": [{ "request_range": { "key": a } }] })),
+        ("kv/range", json!({ "key": a, "range_end": z })),
+        ("kv/deleterange", json!({ "key": b, "range_end": z })),
+        ("kv/deleterange", json!({ "key": z })),
+        ("kv/compaction", json!({ "revision": 5, "physical": true })),
+        ("lease/grant", json!({ "ID": 7, "TTL": 600 })),
+        ("lease/keepalive", json!({ "ID": 7 })),
+    ] {
+        member.ask(&format!("/v3/{path}"), &body).await.unwrap();
+    }
+    let text = member.http.get(&member.client, "/metrics").await.ok().text();
+    let renewals =
+        r#"{grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"}"#;
+    for line in [
+        "etcd_mvcc_put_total 4",
+        "etcd_mvcc_delete_total 2",
+        // etcd counts one more, which its compaction makes.
+        "etcd_mvcc_range_total 4",
+        "etcd_mvcc_txn_total 2",
+        "etcd_debugging_mvcc_keys_total 1",
+        "etcd_debugging_mvcc_db_compaction_keys_total 5",
+        "etcd_debugging_lease_granted_total 1",
+        "etcd_cluster_version{cluster_version=\"3.7\"} 1",
+        "# TYPE etcd_server_proposals_applied_total gauge",
+        "# TYPE etcd_disk_wal_write_bytes_total gauge",
+        "# TYPE grpc_server_handling_seconds histogram",
+        &format!("grpc_server_msg_received_total{renewals} 1"),
+        &format!("grpc_server_msg_sent_total{renewals} 1"),
+    ] {
+        assert!(text.lines().any(|written| written == line), "{line}\n{text}");
+    }
+    // Every name that the manual promises is served. A node alone has no peers.
+    let (_, promised) =
+        include_str!("../../docs/monitoring.md").split_once("## With what is made for etcd").unwrap();
+    let is_name =
+        |word: &&str| ["etcd_", "grpc_", "os_", "process_"].iter().any(|begin| word.starts_with(begin));
+    for name in promised.split('`').filter(is_name).filter(|name| !name.contains("_peer_")) {
+        assert!(text.contains(&format!("# TYPE {name} ")), "{name}");
+    }
+    assert!(!text.contains("\netcd_network_client_grpc_sent_bytes_total 0\n"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_password_is_checked_at_the_port_for_metrics() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut member, probes) = (Member::new(folder.path(), "a"), free_addr());
+    let flag = format!("--listen-metrics-urls=http://{probes}");
+    member.start_with(&format!("a={}", member.peer_url), "new", &[&flag]);
+    member.lines_up_to("ready to serve client requests").await;
+    for (call, body) in [
+        ("user/add", json!({ "name": "root", "password": "pw" })),
+        ("user/grant", json!({ "user": "root", "role": "root" })),
+        ("enable", json!({})),
+    ] {
+        member.ask(&format!("/v3/auth/{call}"), &body).await.unwrap();
+    }
+    for (addr, is_known) in [(&member.client, true), (&probes, false)] {
+        let headers = [("authorization", "Basic cm9vdDpwdw==")];
+        let figures = member.http.call("GET", addr, "/metrics", &headers, "").await.ok().text();
+        assert_eq!(figures.contains("\netcd_debugging_mvcc_keys_total "), is_known, "{addr}");
+    }
+}
+
 /// Runs a command of `kvorum`, which has to succeed.
 async fn kvorum(words: &[&str]) {
     let done = Command::new(binary()).args(words).output().await.unwrap();

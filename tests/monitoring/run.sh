@@ -100,7 +100,7 @@ start_nodes() {
     for ((node = 0; node < NODES; node++)); do
         require_free_port $((BASE_PORT + node))
         require_free_port $((BASE_PORT + 10 + node))
-        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --backup-to "$ETCD_WORK/archive"
+        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --extensive-metrics --backup-to "$ETCD_WORK/archive"
     done
     require_free_port "${PROMETHEUS##*:}"
     form_kvorum nodes "$BASE_PORT" "$NODES" || return
@@ -180,7 +180,7 @@ all_figures_are_explained() {
     return "$unexplained"
 }
 
-# Strict about OpenMetrics, which it asks for.
+# Strict about OpenMetrics, which it asks for and gets on the HTTP port.
 all_nodes_are_read() {
     local end=$((SECONDS + DEADLINE))
     until gives "sum(up) == $((2 * NODES))"; do

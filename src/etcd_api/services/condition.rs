@@ -1,13 +1,16 @@
 //! A node as its probes see it: they are told what a client would find out if it called. They show no
-//! credentials, and so get no reasons where authentication is enabled.
+//! credentials, and so get no reasons where authentication is enabled. A scraper may show some.
+
+use std::sync::Arc;
 
 use super::figures;
 use crate::command::Alarm;
+use crate::edge::connections::Pass;
 use crate::error::Error;
 use crate::etcd_api::Condition;
 use crate::metrics::Figures;
-use crate::service::Service;
 use crate::service::probes::no_leader;
+use crate::service::{Credentials, Service};
 
 #[tonic::async_trait]
 impl Condition for Service {
@@ -38,7 +41,7 @@ impl Condition for Service {
         self.known_alarms()
     }
 
-    fn figures(&self, out: &mut Figures) {
-        figures::add(&self.vitals(), out);
+    async fn scrape(self: Arc<Self>, shown: Credentials, pass: Option<Arc<Pass>>, out: &mut Figures) {
+        figures::add(&self, &self.caller(shown).with_pass(pass).sight().await, out).await;
     }
 }

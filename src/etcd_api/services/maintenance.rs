@@ -89,12 +89,6 @@ fn size(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// The size that a database of `used` bytes may grow to before `NOSPACE` is raised: it may have all
-/// that is `free` on its disk, but for the `reserve`.
-fn quota(used: u64, free: u64, reserve: u64) -> i64 {
-    size(used.saturating_add(free.saturating_sub(reserve)))
-}
-
 /// The 32 bits that etcd's answers have room for. They are never zero, as those of an empty store would be,
 /// because JSON leaves a zero out.
 fn fold(hash: u64) -> u32 {
@@ -131,12 +125,8 @@ impl Maintenance for Services {
         let mine = self.context.caller(&request).status().await?;
         let no_leader = mine.leader_id.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.context.service().known_alarms();
-        let by_disk = quota(mine.data_bytes, mine.disk_free_bytes, mine.disk_reserve_bytes);
-        let (db_size, db_size_quota) = match self.context.service().state_quota() {
-            // The part that counts, so that the two can be compared.
-            Some((used, most)) => (size(used), size(most).min(by_disk)),
-            None => (size(mine.data_bytes), by_disk),
-        };
+        let vitals = self.context.service().vitals();
+        let (db_size, db_size_quota) = (size(vitals.used_bytes), size(vitals.most_bytes));
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.context.header_now()),
             version: ETCD_LEVEL.to_owned(),
@@ -261,14 +251,6 @@ mod tests {
         assert_eq!(text(AlarmKind::NoSpace, 7), "memberID:7 alarm:NOSPACE");
         assert_eq!(text(AlarmKind::Corrupt, 0), "alarm:CORRUPT");
         assert_eq!(alarm_kind(3).unwrap_err().code(), tonic::Code::InvalidArgument);
-    }
-
-    #[test]
-    fn the_quota_is_the_size_and_the_room_outside_the_reserve() {
-        assert_eq!(quota(100, 50, 20), 130);
-        // As soon as the reserve is touched, the database is as large as it may be.
-        assert_eq!(quota(100, 19, 20), 100);
-        assert_eq!(quota(100, u64::MAX, 0), i64::MAX);
     }
 
     #[test]

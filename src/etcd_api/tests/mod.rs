@@ -29,8 +29,10 @@ use self::services::{Locks, Watches};
 use super::*;
 use crate::command::Alarm;
 use crate::config::Limits;
+use crate::edge::connections::Pass;
 use crate::edge::inflight::InflightBytes;
 use crate::metrics::Figures;
+use crate::service::Credentials;
 
 /// Far beyond what any answer takes, so that a hang fails instead of waiting.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -96,7 +98,7 @@ impl Condition for Node {
         self.alarms.lock().clone()
     }
 
-    fn figures(&self, out: &mut Figures) {
+    async fn scrape(self: Arc<Self>, _: Credentials, _: Option<Arc<Pass>>, out: &mut Figures) {
         out.gauge("etcd_server_has_leader", "Whether", u64::from(self.has_leader()));
     }
 }
@@ -112,6 +114,7 @@ fn limits() -> EtcdOptions {
         gate: gate(64, &InflightBytes::new(8 << 20)),
         body_patience: Duration::from_secs(10),
         origins: Arc::default(),
+        extensive_metrics: false,
     }
 }
 

@@ -214,8 +214,12 @@ impl Fixture {
     /// One of the node's figures.
     #[track_caller]
     pub(super) fn figure(&self, name: &str) -> u64 {
-        let figures =
-            self.node.replica.service.prometheus(Form::Classic, &Sight::Of(crate::access::Author::Operator));
+        let figures = self
+            .node
+            .replica
+            .service
+            .figures(&Sight::Of(crate::access::Author::Operator))
+            .encode(Form::Classic);
         let mut values = figures.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         values.next().unwrap().parse().unwrap()
     }

@@ -198,7 +198,7 @@ proptest! {
             pieces.push(stream.split_to((*cut).min(stream.len())).freeze());
         }
         let snapshots = tempfile::tempdir().unwrap();
-        let Received { vote: by, meta, dir } = received(pieces, encoding, snapshots.path()).unwrap();
+        let Received { vote: by, meta, dir, .. } = received(pieces, encoding, snapshots.path()).unwrap();
         prop_assert_eq!(by, vote());
         prop_assert_eq!(&meta, &sample().meta);
         let files = dir.files().unwrap();

@@ -183,7 +183,10 @@ impl Caller {
 
     /// The part of the node's figures that the caller gets to see.
     pub async fn sight(&self) -> Sight {
-        self.ask(Request::Look).await.map_or(Sight::Outside, Sight::Of)
+        /// How long it may take to find out who asks: strangers get some figures too.
+        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+        let asked = tokio::time::timeout(PATIENCE, self.ask(Request::Look)).await;
+        asked.ok().and_then(Result::ok).map_or(Sight::Outside, Sight::Of)
     }
 
     /// The keys that clients of that node have read and written lately, by prefixes which the caller may

@@ -62,6 +62,12 @@ impl Caller {
         let ((revision, done), room) =
             self.read_into_room(reading.deadline, at_once, MAX_ANSWER_BYTES, read).await?;
         self.end_read(Request::Txn(&asked), &reading).await?;
+        // The first was counted when the read began.
+        let further = (asked.compares.len() + done.responses.len()).saturating_sub(1);
+        if further > 0 {
+            self.service.stats.reads.ranges.add(further);
+            self.service.stats.reads.txns.increment();
+        }
         if is_cut(&done) {
             return Err(self.no_room(&room));
         }

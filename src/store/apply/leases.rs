@@ -29,6 +29,7 @@ pub(super) fn grant(
     }
     let lease = granted(id, ttl, session.lease_clock()?);
     session.set_lease(lease);
+    session.work().grants += 1;
     Ok(OutcomeResult::LeaseGranted { id, ttl: lease.ttl })
 }
 

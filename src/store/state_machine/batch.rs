@@ -194,6 +194,7 @@ impl StateMachineStore {
         }
         self.shared.progress.publish(applied);
         self.shared.counters.entries.fetch_add(entries, Ordering::Relaxed);
+        self.shared.counters.work.lock().add(committed.work);
         self.shared.counters.batches.observe(begun.elapsed());
         // Answer only now: whoever is told of a revision must find it.
         for (responder, outcome) in answers {

@@ -13,7 +13,16 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use super::{base64, channel, fast, guard, log_in};
 
 /// The figures that tell of keys.
-const CONTENTS: [&str; 4] = ["revision", "compacted_revision", "keys_estimate", "leases"];
+const CONTENTS: [&str; 5] = ["revision", "compacted_revision", "keys_estimate", "leases", "store_puts_total"];
+/// The same at etcd's port.
+const ETCDS_CONTENTS: [&str; 6] = [
+    "etcd_debugging_mvcc_keys_total",
+    "etcd_debugging_mvcc_current_revision",
+    "etcd_debugging_mvcc_db_compaction_keys_total",
+    "etcd_debugging_lease_granted_total",
+    "etcd_mvcc_put_total",
+    "etcd_mvcc_delete_total",
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members() {
@@ -27,24 +36,28 @@ async fn strangers_are_told_how_a_node_does_and_neither_its_keys_nor_its_members
         cluster.http.post(addr, &format!("/v3/auth/{path}"), &body).await.ok();
     }
     let prom = log_in(&cluster, "prom").await;
+    let etcd = cluster.status(1).await.grpc_addr.unwrap();
     for (who, is_known) in [(None, false), (Some("bad"), false), (Some(prom.as_str()), true)] {
         let bearer = who.map(|who| format!("Bearer {who}"));
-        let metrics = async |accept: &str| {
+        let metrics = async |addr: &str, accept: &str| {
             let mut headers = vec![("accept", accept)];
             headers.extend(bearer.iter().map(|bearer| ("authorization", bearer.as_str())));
             callers.http.call("GET", addr, "/metrics", &headers, "").await.ok().text()
         };
-        let figures = metrics("text/plain").await;
+        let figures = metrics(addr, "text/plain").await;
         assert!(figures.contains("\nkvorum_raft_term "), "{figures}");
         for name in CONTENTS {
             assert_eq!(figures.contains(&format!("\nkvorum_{name} ")), is_known, "{name} for {who:?}");
         }
-        let raft = metrics("application/json").await;
+        let figures = metrics(&etcd, "text/plain").await;
+        for name in ETCDS_CONTENTS {
+            assert_eq!(figures.contains(&format!("\n{name} ")), is_known, "{name} for {who:?}");
+        }
+        let raft = metrics(addr, "application/json").await;
         assert_eq!(raft.contains(addr), is_known, "{who:?}: {raft}");
     }
 
     // Probes, scrapers and tools for gRPC have no user at etcd's port either.
-    let etcd = cluster.status(1).await.grpc_addr.unwrap();
     for path in ["/version", "/health", "/livez", "/readyz", "/metrics"] {
         callers.http.get(&etcd, path).await.ok();
     }
