@@ -133,6 +133,8 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/node.rs",
             "src/replica.rs",
             "src/simulation.rs",
+            // Only as a target in the default filter of the log.
+            "src/config/options.rs",
             "src/tasks.rs",
         ],
     ),

@@ -215,9 +215,9 @@ options! {
     #[arg(env = "KVORUM_LOG_FORMAT", value_name = "FORMAT", help_heading = LOGGING)]
     log_format: LogFormat = Some(LogFormat::Text);
 
-    /// Least level of events that are logged, in general and by target (default `info,openraft=error,actix=warn,actix_http=off,object_store=warn`)
+    /// Least level of events that are logged, in general and by target (default `info,openraft=error,openraft::raft::raft_inner=off,actix=warn,actix_http=off,object_store=warn`)
     #[arg(env = "KVORUM_LOG_FILTER", value_name = "FILTER", help_heading = LOGGING)]
-    log_filter: String = Some("info,openraft=error,actix=warn,actix_http=off,object_store=warn".into());
+    log_filter: String = Some("info,openraft=error,openraft::raft::raft_inner=off,actix=warn,actix_http=off,object_store=warn".into());
 
     /// File of the access log, to which each request adds a line of JSON; - is standard error, and none is kept without it
     #[arg(env = "KVORUM_ACCESS_LOG", value_name = "FILE", help_heading = LOGGING)]
