@@ -82,7 +82,11 @@ impl Brake {
         }
         // Before it is known: the answer may get lost.
         self.is_on = true;
-        revision_of(old.alarm(request(AlarmAction::Activate, alarm)).await?.header)
+        match revision_of(old.alarm(request(AlarmAction::Activate, alarm)).await?.header) {
+            Ok(revision) => Ok(revision),
+            // etcd 3.4 leaves it out, but still answers reads. Kvorum does not while `CORRUPT` is raised.
+            Err(_) => old.revision(PATIENCE).await,
+        }
     }
 
     /// Leaves the old cluster stopped for good: another one has taken its place.
