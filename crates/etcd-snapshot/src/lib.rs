@@ -13,6 +13,7 @@
 //!   before they are followed or allocated by, and every walk ends.
 
 mod cursor;
+mod packing;
 mod page;
 mod reader;
 mod record;
@@ -21,6 +22,7 @@ mod tests;
 mod tree;
 mod writer;
 
+pub use packing::Packing;
 pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,

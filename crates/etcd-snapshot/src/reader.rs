@@ -11,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use prost::Message;
 
 use crate::cursor::{Database, Record, Root};
+use crate::packing::Packing;
 use crate::page::{LARGEST_PAGE, META_BYTES, Meta, SMALLEST_PAGE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, CLUSTER_BUCKET, CLUSTER_VERSION,
@@ -32,6 +33,9 @@ pub enum ReadError {
     /// The file does not hold what it held when it was made.
     #[error("the SHA-256 at the end of the file is not that of its content")]
     Checksum,
+    /// The file is packed.
+    #[error("the file is packed by {}; unpack it first: `{} FILE`", .0.name, .0.command)]
+    Packed(Packing),
     /// This is no database of etcd's.
     #[error("not a snapshot of etcd: {0}")]
     NotEtcd(&'static str),
@@ -101,10 +105,26 @@ impl Reader {
     /// none.
     ///
     /// # Errors
-    /// `Checksum`, `NotEtcd`, `Damaged`, `Undecodable` and `Io`.
+    /// `Packed`, `Checksum`, `NotEtcd`, `Damaged`, `Undecodable` and `Io`.
     pub fn open(file: File) -> Result<Self, ReadError> {
+        Self::open_with(file, true)
+    }
+
+    /// Opens a snapshot whatever its checksum says. Pages and records are still checked for their form, but
+    /// a changed byte in a key or a value goes unnoticed.
+    ///
+    /// # Errors
+    /// As [`Self::open`], but for `Checksum`.
+    pub fn open_unchecked(file: File) -> Result<Self, ReadError> {
+        Self::open_with(file, false)
+    }
+
+    fn open_with(file: File, verifies: bool) -> Result<Self, ReadError> {
+        if let Some(packing) = Packing::of(&file) {
+            return Err(ReadError::Packed(packing));
+        }
         let size = file.metadata()?.len();
-        let has_checksum = size % SECTOR_BYTES == CHECKSUM_BYTES;
+        let has_checksum = verifies && size % SECTOR_BYTES == CHECKSUM_BYTES;
         let database_bytes = if has_checksum { size - CHECKSUM_BYTES } else { size };
         if has_checksum {
             let mut told = [0; CHECKSUM_BYTES as usize];
@@ -125,7 +145,7 @@ impl Reader {
         Ok(Self { database, buckets, has_checksum, info })
     }
 
-    /// True if the file ended with a checksum; if so, it was right.
+    /// True if the file ended with a checksum that was verified.
     pub fn has_checksum(&self) -> bool {
         self.has_checksum
     }

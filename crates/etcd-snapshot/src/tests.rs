@@ -246,6 +246,25 @@ fn files_of_others_are_refused() {
 }
 
 #[test]
+fn packed_files_are_refused_with_the_command_that_unpacks_them() {
+    let tar = [&[b'a'; 257][..], b"ustar  \0"].concat();
+    for (begin, command) in [
+        (&b"\x1f\x8b\x08"[..], "gzip -dk"),
+        (b"PK\x03\x04", "unzip"),
+        (b"\x28\xb5\x2f\xfd", "zstd -d"),
+        (b"\xfd7zXZ\0", "xz -dk"),
+        (b"BZh9", "bzip2 -dk"),
+        (&tar, "tar -xf"),
+    ] {
+        // As long as a file with a checksum may be.
+        let mut bytes = begin.to_vec();
+        bytes.resize(512 + 32, 0);
+        let said = Reader::open(file_of(&bytes)).unwrap_err().to_string();
+        assert!(said.ends_with(&format!("unpack it first: `{command} FILE`")), "{said}");
+    }
+}
+
+#[test]
 fn a_changed_byte_fails_the_checksum() {
     let bytes = bytes_of(&small_file());
     for place in (0..bytes.len()).step_by(997) {

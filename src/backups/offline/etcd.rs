@@ -80,10 +80,16 @@ pub(super) enum EtcdError {
     },
     /// Nothing tells whether the file is whole.
     #[error(
-        "{} ends without the checksum of a snapshot, as a copy of etcd's member/snap/db does: nothing tells whether it is whole; if etcd was stopped when it was copied, add --skip-hash-check",
+        "{} ends without the checksum of a snapshot, so nothing tells whether it is whole; if it is a copy of member/snap/db of a stopped etcd, or `etcdutl hashkv` has written to it, add --skip-hash-check",
         .0.display()
     )]
     NoChecksum(PathBuf),
+    /// The file has changed since it was saved.
+    #[error(
+        "the SHA-256 at the end of {} is not that of its content; take another copy of it, or an earlier snapshot. `etcdutl hashkv` writes to the file that it reads: if that is why, restore it with --skip-hash-check",
+        .0.display()
+    )]
+    WrongChecksum(PathBuf),
     /// The file does not have the state of that revision.
     #[error(
         "cannot restore revision {requested} from {}: it has the revisions from {oldest} to {last}", path.display()
@@ -124,6 +130,17 @@ pub(super) enum EtcdError {
     Storage(#[from] StorageError),
 }
 
+/// The demand on a snapshot's checksum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checksum {
+    /// It must be there, and right.
+    Needed,
+    /// It must be right if it is there.
+    Optional,
+    /// It may be missing or wrong.
+    Skipped,
+}
+
 /// The state that was made of a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Built {
@@ -147,6 +164,8 @@ pub(super) struct Built {
     pub(super) rights_left_out: usize,
     /// Alarms that were raised in the etcd, and are not here.
     pub(super) alarms_left_out: usize,
+    /// Whether the file was taken in spite of its checksum.
+    pub(super) has_wrong_checksum: bool,
 }
 
 impl Built {
@@ -164,7 +183,9 @@ impl Built {
             ),
         ];
         let told = all.into_iter().filter(|(count, ..)| *count > 0);
-        told.map(|(count, name, fate)| format!("{} {fate}", counted(count as u64, name))).collect()
+        let told = told.map(|(count, name, fate)| format!("{} {fate}", counted(count as u64, name)));
+        let changed = "the file's checksum is wrong: damage within keys and values would go unnoticed";
+        told.chain(self.has_wrong_checksum.then(|| changed.to_owned())).collect()
     }
 }
 
@@ -178,8 +199,7 @@ impl fmt::Display for Built {
 }
 
 /// Makes a state in the empty folder `into`: that of the snapshot `file` at `to_revision`, or at its
-/// end. A file without a checksum is taken only with `skip_hash_check`; one that has a checksum is held
-/// against it in any case. With `keeps_history` earlier revisions can be read as far as the file has them.
+/// end. With `keeps_history` earlier revisions can be read as far as the file has them.
 ///
 /// # Errors
 /// See [`EtcdError`]. The folder is of no use then.
@@ -187,13 +207,14 @@ pub(super) fn build(
     file: &Path,
     into: &Path,
     to_revision: Option<i64>,
-    skip_hash_check: bool,
+    checksum: Checksum,
     keeps_history: bool,
     options: &EngineOptions,
 ) -> Result<Built, EtcdError> {
-    let snapshot = Snapshot::open(file, skip_hash_check)?;
+    let snapshot = Snapshot::open(file, checksum)?;
     let (revision, last_revision) = snapshot.revisions(to_revision)?;
-    let mut built = Built { revision, last_revision, ..Built::default() };
+    let has_wrong_checksum = snapshot.has_wrong_checksum;
+    let mut built = Built { revision, last_revision, has_wrong_checksum, ..Built::default() };
     let leases = snapshot.leases(&mut built)?;
     let alarms = snapshot.reader.alarms().map_err(|error| snapshot.unreadable(error))?;
     built.alarms_left_out = alarms.len();
@@ -214,22 +235,27 @@ type Leases = BTreeMap<i64, i64>;
 struct Snapshot<'a> {
     path: &'a Path,
     reader: etcd::Reader,
+    has_wrong_checksum: bool,
 }
 
 impl<'a> Snapshot<'a> {
-    fn open(path: &'a Path, skip_hash_check: bool) -> Result<Self, EtcdError> {
-        let file = File::open(path).map_err(|source| EtcdError::File { path: path.to_owned(), source })?;
-        let reader = match etcd::Reader::open(file) {
-            Ok(reader) => reader,
-            Err(etcd::ReadError::NotEtcd(reason)) => {
-                return Err(EtcdError::Unknown { path: path.to_owned(), reason });
+    fn open(path: &'a Path, checksum: Checksum) -> Result<Self, EtcdError> {
+        let file = || File::open(path).map_err(|source| EtcdError::File { path: path.to_owned(), source });
+        let mut opened = etcd::Reader::open(file()?);
+        let has_wrong_checksum = matches!(opened, Err(etcd::ReadError::Checksum));
+        if has_wrong_checksum && checksum == Checksum::Skipped {
+            opened = etcd::Reader::open_unchecked(file()?);
+        }
+        match opened {
+            Ok(reader) if reader.has_checksum() || checksum != Checksum::Needed => {
+                Ok(Self { path, reader, has_wrong_checksum })
             }
-            Err(source) => return Err(EtcdError::Unreadable { path: path.to_owned(), source }),
-        };
-        if reader.has_checksum() || skip_hash_check {
-            Ok(Self { path, reader })
-        } else {
-            Err(EtcdError::NoChecksum(path.to_owned()))
+            Ok(_) => Err(EtcdError::NoChecksum(path.to_owned())),
+            Err(etcd::ReadError::Checksum) => Err(EtcdError::WrongChecksum(path.to_owned())),
+            Err(etcd::ReadError::NotEtcd(reason)) => {
+                Err(EtcdError::Unknown { path: path.to_owned(), reason })
+            }
+            Err(source) => Err(EtcdError::Unreadable { path: path.to_owned(), source }),
         }
     }
 

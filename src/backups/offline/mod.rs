@@ -22,6 +22,7 @@
 mod archived;
 mod choice;
 mod etcd;
+mod input;
 mod leap;
 mod outcome;
 mod past;

@@ -40,8 +40,8 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
         cluster: archive.cluster.clone(),
         key_file: archive.key_file.clone(),
         unsealed_until: archive.unsealed_until,
-        // Nothing comes of it that would last.
-        skip_hash_check: true,
+        skip_hash_check: false,
+        is_only_read: true,
         keep_revisions: false,
         running: archive.running.clone(),
     }

@@ -9,7 +9,8 @@ use kvorum_cli::moment::parse_moment;
 
 use super::OPTIONS;
 use super::archived::{Archived, Replay};
-use super::etcd::{self, Built};
+use super::etcd::{self, Built, Checksum};
+use super::input::Input;
 use super::outcome::{Failure, unusable};
 use crate::command::FEATURE_LEVEL;
 use crate::engine::check_old_files;
@@ -39,13 +40,17 @@ pub(super) struct SourceArgs {
     /// Take what that archive has from before this time without a seal: it had no key until then
     #[arg(long, value_name = "TIME", value_parser = parse_moment, requires = "key_file")]
     pub(super) unsealed_until: Option<u64>,
-    /// Take a snapshot of etcd that has no checksum, as a copy of the file in its data folder
+    /// Take a snapshot of etcd whose checksum is missing or wrong: a copy of the file in its data folder, or
+    /// one that `etcdutl hashkv` has written to
     #[arg(long)]
     pub(super) skip_hash_check: bool,
     /// Let revisions stay as they are in a snapshot of etcd, and keep its history: for a cluster that follows
     /// the etcd by `kvorum migrate`
     #[arg(long, conflicts_with = "at")]
     pub(super) keep_revisions: bool,
+    /// Whether no data folder is made of it. A snapshot needs no checksum then.
+    #[arg(skip)]
+    pub(super) is_only_read: bool,
     /// The running cluster, if the keys come back into that.
     #[arg(skip)]
     pub(super) running: Option<String>,
@@ -62,17 +67,21 @@ impl SourceArgs {
             self.refuse_to_keep_revisions(from)?;
             return Ok(Source::Archive(Archived::open(from, self)?));
         }
-        let file = PathBuf::from(from);
-        let is_backup = kvorum_backup::is_backup(&file)
+        let file = Input::open(from)?;
+        let is_backup = kvorum_backup::is_backup(&file.path)
             .map_err(|error| unusable(format!("cannot read {from}: {error}")))?;
         self.refuse_for_archives(from)?;
         let to_revision = self.to_revision;
         if !is_backup {
-            let Self { skip_hash_check, keep_revisions: keeps_history, .. } = *self;
-            return Ok(Source::Etcd { file, to_revision, skip_hash_check, keeps_history });
+            let checksum = match (self.skip_hash_check, self.is_only_read) {
+                (true, _) => Checksum::Skipped,
+                (false, true) => Checksum::Optional,
+                (false, false) => Checksum::Needed,
+            };
+            return Ok(Source::Etcd { file, to_revision, checksum, keeps_history: self.keep_revisions });
         }
         self.refuse_to_keep_revisions(from)?;
-        let header = kvorum_backup::read_header(&file).map_err(unusable)?;
+        let header = kvorum_backup::read_header(&file.path).map_err(unusable)?;
         let (oldest, newest) = (header.compacted.max(OLDEST_REVISION), header.revision);
         match to_revision {
             Some(revision) if !(oldest..=newest).contains(&revision) => {
@@ -114,11 +123,11 @@ impl SourceArgs {
 #[derive(derive_more::Display)]
 pub(super) enum Source {
     /// A backup that has the wanted revision.
-    #[display("{}", file.display())]
-    Backup { file: PathBuf, header: Header, to_revision: Option<i64> },
+    #[display("{file}")]
+    Backup { file: Input, header: Header, to_revision: Option<i64> },
     /// A file that may be a snapshot of etcd.
-    #[display("{}", file.display())]
-    Etcd { file: PathBuf, to_revision: Option<i64>, skip_hash_check: bool, keeps_history: bool },
+    #[display("{file}")]
+    Etcd { file: Input, to_revision: Option<i64>, checksum: Checksum, keeps_history: bool },
     /// An archive.
     Archive(Archived),
 }
@@ -206,7 +215,7 @@ impl Source {
         create_dir(place)?;
         let (origin, wanted, mut store) = match self {
             Self::Backup { file, header, to_revision } => {
-                let unpacked = kvorum_backup::unpack(file, place).map_err(unusable)?;
+                let unpacked = kvorum_backup::unpack(&file.path, place).map_err(unusable)?;
                 if !unpacked.is_proven {
                     check_old_files(place).map_err(|error| {
                         let message = format!("{self} was made of damaged files: {error}");
@@ -215,9 +224,8 @@ impl Source {
                 }
                 (Origin::Backup(header.clone()), *to_revision, Store::open(place, &OPTIONS)?)
             }
-            Self::Etcd { file, to_revision, skip_hash_check, keeps_history } => {
-                let built =
-                    etcd::build(file, place, *to_revision, *skip_hash_check, *keeps_history, &OPTIONS);
+            Self::Etcd { file, to_revision, checksum, keeps_history } => {
+                let built = etcd::build(&file.path, place, *to_revision, *checksum, *keeps_history, &OPTIONS);
                 let built = built.map_err(unusable)?;
                 (Origin::Etcd(built), *to_revision, Store::open(place, &OPTIONS)?)
             }

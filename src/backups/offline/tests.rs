@@ -100,6 +100,27 @@ fn value(store: &Store, key: &str) -> String {
 }
 
 #[test]
+fn gzip_is_unpacked_and_another_packing_is_refused_with_its_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kv.gz");
+    let gzip = |bytes: &[u8]| {
+        let mut packed = flate2::read::GzEncoder::new(bytes, flate2::Compression::fast());
+        std::io::copy(&mut packed, &mut fs::File::create(&file).unwrap()).unwrap();
+    };
+    let tried = || restored(&["--from", text(&file), "--dry-run"]);
+    gzip(&fs::read(write_backup(dir.path())).unwrap());
+    let Report { lines, json } = tried().unwrap();
+    assert!(json["keys"] == 2 && lines[0].starts_with(text(&file)), "{lines:?}");
+
+    let whole = fs::read(&file).unwrap();
+    fs::write(&file, &whole[..whole.len() - 1]).unwrap();
+    assert!(tried().unwrap_err().message.starts_with("cannot unpack "));
+
+    gzip(&[&[0; 257][..], b"ustar"].concat());
+    assert_eq!(tried().unwrap_err().hint.unwrap(), format!("unpack it first: `tar -xf {}`", text(&file)));
+}
+
+#[test]
 fn a_backup_is_restored_to_its_end_or_to_an_earlier_revision() {
     let dir = tempfile::tempdir().unwrap();
     let file = write_backup(dir.path());

@@ -139,7 +139,7 @@ fn small() -> EngineOptions {
 /// Restores into a folder of its own, and opens what was made.
 fn restored(file: &Path, to_revision: Option<i64>) -> (TempDir, Store, Built) {
     let dir = tempfile::tempdir().unwrap();
-    let built = build(file, dir.path(), to_revision, false, false, &small()).unwrap();
+    let built = build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap();
     let store = Store::open(dir.path(), &small()).unwrap();
     (dir, store, built)
 }
@@ -147,7 +147,7 @@ fn restored(file: &Path, to_revision: Option<i64>) -> (TempDir, Store, Built) {
 /// Why `file` is not restored.
 fn refused(file: &Path, to_revision: Option<i64>) -> String {
     let dir = tempfile::tempdir().unwrap();
-    build(file, dir.path(), to_revision, false, false, &small()).unwrap_err().to_string()
+    build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap_err().to_string()
 }
 
 fn state_of(store: &Store, at: Option<i64>) -> State {
@@ -216,7 +216,7 @@ proptest! {
         }
         let (last, compacted) = (model.revision(), compacted.min(model.revision()));
         let (dir, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let built = build(&model.save(&dir, compacted), into.path(), None, false, true, &small()).unwrap();
+        let built = build(&model.save(&dir, compacted), into.path(), None, Checksum::Needed, true, &small()).unwrap();
         prop_assert_eq!((built.revision, built.keys), (last, model.at(last).len() as u64));
         let store = Store::open(into.path(), &small()).unwrap();
         for changes in further {
@@ -394,7 +394,7 @@ fn revisions_that_the_file_does_not_have_are_refused_by_its_ends() {
 }
 
 #[test]
-fn a_file_without_a_checksum_is_taken_only_on_demand() {
+fn a_file_without_a_right_checksum_is_taken_only_on_demand() {
     let mut model = Etcd::new();
     model.set("k", "v", 0);
     let dir = tempfile::tempdir().unwrap();
@@ -405,17 +405,20 @@ fn a_file_without_a_checksum_is_taken_only_on_demand() {
     let said = refused(&file, None);
     assert!(said.contains("--skip-hash-check") && said.contains("snapshot.db"), "{said}");
     let into = tempfile::tempdir().unwrap();
-    assert_eq!(build(&file, into.path(), None, true, false, &small()).unwrap().keys, 1);
+    assert_eq!(build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap().keys, 1);
     // A second state in the same place would be a mixture.
-    let mixed = build(&file, into.path(), None, true, false, &small()).unwrap_err().to_string();
+    let mixed = build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap_err().to_string();
     assert!(mixed.contains("choose an empty folder"), "{mixed}");
 
-    // One that has a checksum is held against it all the same.
-    bytes[5_000] ^= 1;
+    *bytes.last_mut().unwrap() ^= 1;
     fs::write(&file, bytes).unwrap();
     let into = tempfile::tempdir().unwrap();
-    let damaged = build(&file, into.path(), None, true, false, &small()).unwrap_err().to_string();
-    assert!(damaged.contains("SHA-256"), "{damaged}");
+    for checksum in [Checksum::Needed, Checksum::Optional] {
+        let said = build(&file, into.path(), None, checksum, false, &small()).unwrap_err().to_string();
+        assert!(said.contains("`etcdutl hashkv`") && said.contains("--skip-hash-check"), "{said}");
+    }
+    let built = build(&file, into.path(), None, Checksum::Skipped, false, &small()).unwrap();
+    assert!(built.keys == 1 && built.remarks()[0].contains("checksum is wrong"), "{built:?}");
     assert!(refused(&dir.path().join("nowhere.db"), None).contains("nowhere.db"));
 }
 
