@@ -37,7 +37,9 @@ use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
 pub use archive::ArchiveConfig;
 pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
-pub use etcd::{Entrance, EtcdNode, Founder, ListenAddr, Plan};
+pub use etcd::{
+    ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN, Entrance, EtcdNode, Founder, ListenAddr, Plan,
+};
 use file::read_file;
 pub use limit::{CallKind, EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST_VALUE_BYTES, RateLimit};
 use named::{HOUR_MS, Named, named};
@@ -202,6 +204,16 @@ impl Config {
         let list: BTreeSet<_> = self.network.join.iter().map(String::as_str).collect();
         let key = || XxHash3_64::oneshot(list.iter().copied().collect::<Vec<_>>().join(",").as_bytes());
         list.contains(self.network.advertise_addr.as_str()).then(|| format!("{:016x}", key()))
+    }
+
+    /// The cluster that this node was restored for by etcd's tools, if it was no member yet at its start.
+    pub fn restored_plan(&self) -> Option<&Plan> {
+        self.etcd.as_ref()?.plan.as_ref().filter(|plan| plan.restored.is_some())
+    }
+
+    /// The name of the data with which that cluster begins: see [`Plan::restored`].
+    pub fn restored_data(&self) -> Option<&str> {
+        self.restored_plan()?.restored.as_deref()
     }
 
     fn from_options(options: &Options) -> Result<Self, ConfigError> {

@@ -150,7 +150,7 @@ fn run_as_etcd(options: Vec<OsString>) -> ExitCode {
     }
     // The log files of etcd's options are open by now, and stay for those who collect them.
     keep_files_private();
-    if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config.data_dir, config.id) {
+    if forces_new_cluster && let Err(reason) = offline::force_new_cluster(&config) {
         tracing::error!("{reason}");
         return ExitCode::from(FAILED);
     }

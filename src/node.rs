@@ -27,6 +27,7 @@ use tokio::runtime::{Handle, Runtime};
 use self::listeners::Listeners;
 use self::servers::{Behind, Servers};
 use self::tls::Links;
+use crate::backups::offline::take_over_restored;
 use crate::command::place_of;
 use crate::config::{Config, ConsoleMode};
 use crate::edge::connections::Connections;
@@ -70,6 +71,7 @@ pub struct Node {
 /// See [`StartError`].
 pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError> {
     let connections = Connections::new(shares(config)?);
+    take_over_restored(config).map_err(StartError::Restored)?;
     if config.etcd.is_some() {
         // Its options have seen to it that no other member begins with such a folder.
         claim_restored(&config.data_dir, config.id)?;

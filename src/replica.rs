@@ -4,13 +4,13 @@
 //! Wiring only. It knows no protocol: a node puts its servers around it, a simulation
 //! its network.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::storage::RaftLogStorage as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 
-use crate::Raft;
 use crate::config::{Config, PeerEncoding};
 use crate::consensus::Consensus;
 use crate::deadline::millis;
@@ -35,6 +35,7 @@ use crate::store::roster::Roster;
 use crate::store::{FatalHook, LogOptions, RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
 use crate::upkeep::integrity::Integrity;
+use crate::{Member, Raft};
 
 /// Parts of a disk that buffers and log take at most. On a small disk they would otherwise leave no
 /// room for the data.
@@ -86,6 +87,9 @@ pub enum StartError {
         /// The highest that this release understands.
         known: u8,
     },
+    /// A folder that etcd's tools have restored can't be taken over.
+    #[error("{0}")]
+    Restored(String),
     /// Raft did not start.
     #[error("Raft did not start: {0}")]
     Raft(String),
@@ -156,7 +160,7 @@ pub async fn start_replica(
     };
     let write_buffer_bytes = buffer(STATE_BUFFER_SHARE, config.storage.write_buffer_bytes);
     let engine = EngineOptions::of(config.storage.block_cache_bytes, write_buffer_bytes);
-    let log = open_log(&data, &addrs.advertise, &engine, log_options, fatal).await?;
+    let log = open_log(config, &data, &addrs.advertise, &engine, log_options, fatal).await?;
     tracing::debug!(last = log.durable().borrow().map(|last| last.index), "start: the log is open");
     let inflight = InflightBytes::new(config.limits.max_inflight_bytes);
     let store = open_state(config, &data, &engine, &log, Arc::clone(&inflight)).await?;
@@ -180,7 +184,7 @@ pub async fn start_replica(
     let mut raft_config = raft_config(config)?;
     // Raft may hold an election before `Suffrage` below has its say.
     let has_all = data.belonging().is_none_or(|it| it.catches_up_to.is_none());
-    raft_config.enable_elect = has_all && !store.tolerates_damage();
+    raft_config.enable_elect = has_all && !data.refounds() && !store.tolerates_damage();
     let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), store.clone())
         .await
         .map_err(|fatal| {
@@ -258,21 +262,30 @@ async fn open_state(
 }
 
 /// Opens the log. A state of which a new cluster is to be made belongs to that one then, whose only member
-/// is this node, at `addr`.
+/// is this node, at `addr`. If other members were restored too, the cluster is founded only after a census.
 async fn open_log(
+    config: &Config,
     data: &DataDir,
     addr: &str,
     engine: &EngineOptions,
     options: LogOptions,
     fatal: FatalHook,
 ) -> Result<RocksLogStore, StartError> {
-    let adopted = data.refounds().then(|| adopt_state(data, addr, engine)).transpose()?;
+    let member = |addr: &str| Member { addr: addr.to_owned() };
+    let plan = config.restored_plan().filter(|plan| plan.members.len() > 1);
+    let members = match plan {
+        Some(plan) => plan.members.iter().map(|(id, it)| (*id, member(&it.addr))).collect(),
+        None => BTreeMap::from([(data.node_id(), member(addr))]),
+    };
+    let adopted = data.refounds().then(|| adopt_state(data, members, engine)).transpose()?;
     if !RocksLogStore::exists(&data.log())? {
         data.has_lost_its_log()?;
     }
     let log = RocksLogStore::open(&data.log(), options, fatal)?;
     if let Some(end) = adopted {
         log.begin_behind(end).await?;
+    }
+    if adopted.is_some() && plan.is_none() {
         // Last: until then, the next start does all of it again.
         let cluster = ClusterId::random()?;
         data.found(cluster)?;

@@ -8,6 +8,13 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::command::MemberCard;
 
+/// The folder in which an etcd keeps everything, within its data folder.
+pub const ETCD_FILES: &str = "member";
+/// The name of that folder from when a node takes a restored one over until the node is a member.
+pub const ETCD_FILES_TAKEN: &str = "member.restored";
+/// Its name from then on. Nothing reads it any more.
+pub const ETCD_FILES_KEPT: &str = "member.imported";
+
 /// A node that was started by etcd's options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdNode {
@@ -52,6 +59,9 @@ pub struct Plan {
     pub members: BTreeMap<NodeId, Founder>,
     /// Names the cluster: 16 hexadecimal digits, which are others for other members or another token.
     pub key: String,
+    /// Names the data with which it begins, by revision and digest, if `etcdutl snapshot restore` made the
+    /// members' folders. The key depends on it.
+    pub restored: Option<String>,
 }
 
 /// A member of a cluster that is to be formed.

@@ -6,13 +6,15 @@
 //! with `KVORUM_`, and by the file that `KVORUM_CONFIG` names.
 //!
 //! `flags.rs` has the table of all flags and how a value is written, `file.rs` the configuration file over
-//! `yaml.rs`, and `settings.rs` says what the values mean together. Nothing here opens a socket.
+//! `yaml.rs`, and `settings.rs` says what the values mean together. `restored.rs` looks at files of etcd in
+//! the data folder, which count before the options. Nothing here opens a socket.
 
 mod file;
 mod flags;
 mod gateway;
 mod help;
 mod refusal;
+mod restored;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -221,7 +223,11 @@ fn settle(given: &Given, notes: &mut Vec<String>) -> Result<Given, Refusal> {
             }
             Fate::Needless | Fate::Renamed(_) | Fate::ToldUnless(..) => {}
             Fate::Told(_) | Fate::Refused(_) | Fate::Gone(..) if value.is_empty() => {}
-            Fate::Told(why) => notes.push(format!("--{name} has no effect: {why}")),
+            Fate::Told(why) => {
+                notes.push(format!("--{name} has no effect: {why}"));
+                // The log of a restored folder is still looked for at `--wal-dir`.
+                settled.insert(*present, value.clone());
+            }
             Fate::Refused(why) => {
                 return Err(Refusal::failure(format!("--{name}={value} can't be followed: {why}")));
             }

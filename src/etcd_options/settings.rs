@@ -6,11 +6,12 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvorum_etcd_snapshot::Restored;
 use sha2::{Digest as _, Sha256};
 
 use super::flags::nanoseconds;
 use super::urls::{Scheme, Url, parse_urls};
-use super::{Given, Refusal};
+use super::{Given, Refusal, restored};
 use crate::NodeId;
 use crate::command::{MemberCard, member_id};
 use crate::config::{
@@ -132,31 +133,16 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
     let (clients, probes) = (entrances(&urls.clients)?, entrances(&urls.probes)?);
     let peers = peer_addrs(&urls.peers)?;
 
-    let is_known = folder.join("IDENTITY").exists();
-    let members = members(&values, name, &urls.told_to_peers);
-    let own_urls = match &members {
-        Ok(members) => members.get(name).cloned().unwrap_or_default(),
-        // Only the first start forms or joins a cluster. Later ones go by what the folder says.
-        Err(_) if is_known => urls.told_to_peers.clone(),
-        Err(refusal) => return Err(refusal.clone()),
-    };
-    let is_new = values.text("initial-cluster-state") != Some("existing");
-    let plan = members.ok().filter(|_| is_new);
-    let plan = plan.map(|members| plan_of(&members, values.text("initial-cluster-token"))).transpose()?;
     let forces_new_cluster = values.switch("force-new-cluster") == Some(true);
-    // Each member that begins with data makes a cluster of its own, and only one of them may: the first by
-    // name, which an operator would choose too.
-    let first = plan.as_ref().and_then(|plan| plan.members.values().map(|it| it.name.as_str()).min());
-    refuse_etcds_data(&folder, name, first)?;
-    let is_restored = is_restored(&folder);
-    if is_restored && !forces_new_cluster && first != Some(name) {
-        return Err(second_copy(&folder, first));
-    }
+    let (own_urls, plan) = match restored::look(&folder, values.path("wal-dir").as_deref())? {
+        Some(restored) => cluster_of_folder(&values, &restored, &urls.told_to_peers, &mut notes)?,
+        None => cluster_of_options(&values, &folder, name, &urls.told_to_peers)?,
+    };
     let derived = member_id(&texts(&own_urls));
 
     let mut options = Options {
         // The other members know this one by it, and not by the id that a restore has chosen.
-        id: is_restored.then_some(derived),
+        id: is_restored(&folder).then_some(derived),
         data_dir: Some(folder),
         peer_addr: peers.first().cloned(),
         advertise_addr: Some(addr_of(&own_urls)),
@@ -221,23 +207,62 @@ fn load(options: Options, own: &ServeArgs, derived: NodeId) -> Result<Config, Re
     loaded.map_err(|error| Refusal::failure(error.to_string()))
 }
 
-/// Refuses the folder of an etcd, which holds the same data in another form. Of its cluster, the member
-/// `first` is told how to begin with that data, and all others that they get it from there.
-fn refuse_etcds_data(folder: &Path, name: &str, first: Option<&str>) -> Result<(), Refusal> {
-    if !folder.join("member").exists() || folder.join("IDENTITY").exists() {
-        return Ok(());
-    }
-    let shown = folder.display();
-    let way = if first == Some(name) {
-        format!(
-            "make new data of it, for this member alone: `kvorum restore --from {shown}.old/snap/db --skip-hash-check --data-dir {shown}`. It lacks what others of its cluster wrote after this one had stopped: if they did, restore what `etcdctl snapshot save` gets of one of them"
-        )
-    } else {
-        way_in(first)
+/// The peer URLs of this member and the cluster that it is to form, as the options tell them.
+fn cluster_of_options(
+    values: &Values<'_>,
+    folder: &Path,
+    name: &str,
+    told: &[Url],
+) -> Result<(Vec<Url>, Option<Plan>), Refusal> {
+    let members = members(values, name, told);
+    let own_urls = match &members {
+        Ok(members) => members.get(name).cloned().unwrap_or_default(),
+        // Only the first start forms or joins a cluster. Later ones go by what the folder says.
+        Err(_) if folder.join("IDENTITY").exists() => told.to_vec(),
+        Err(refusal) => return Err(refusal.clone()),
     };
-    Err(Refusal::failure(format!(
-        "{shown} holds the data of an etcd, which is not read. Move it away by `mv {shown}/member {shown}.old`, and {way}. To copy a cluster that runs, see `kvorum migrate --help`"
-    )))
+    let is_new = values.text("initial-cluster-state") != Some("existing");
+    let plan = members.ok().filter(|_| is_new);
+    let plan = plan.map(|members| plan_of(&members, values.text("initial-cluster-token"))).transpose()?;
+    // Each folder of `kvorum restore` makes a cluster of its own, and only one member may: the first by name,
+    // which an operator would choose too.
+    let first = plan.as_ref().and_then(|plan| plan.members.values().map(|it| it.name.as_str()).min());
+    if is_restored(folder) && values.switch("force-new-cluster") != Some(true) && first != Some(name) {
+        return Err(second_copy(folder, first));
+    }
+    Ok((own_urls, plan))
+}
+
+/// The same as a folder tells them that etcd's tools have restored. As in etcd, `--initial-cluster` and its
+/// state and token do not count then.
+fn cluster_of_folder(
+    values: &Values<'_>,
+    restored: &Restored,
+    told: &[Url],
+    notes: &mut Vec<String>,
+) -> Result<(Vec<Url>, Option<Plan>), Refusal> {
+    let Restored { own, members: listed, cluster_id, revision, digest } = restored;
+    let mut own_urls = parse_urls(&own.peer_urls.join(","))?;
+    let mut members = BTreeMap::new();
+    if listed.len() > 1 && values.switch("force-new-cluster") != Some(true) {
+        for member in listed {
+            members.insert(member.name.clone(), parse_urls(&member.peer_urls.join(","))?);
+        }
+    } else {
+        // A restore without options names localhost, where no member that is added later would find it.
+        if values.text("initial-advertise-peer-urls").is_some() {
+            own_urls = told.to_vec();
+        }
+        members.insert(own.name.clone(), own_urls.clone());
+    }
+    let list = members.iter().map(|(name, urls)| format!("{name}={}", texts(urls).join(",")));
+    notes.push(format!(
+        "the data folder was restored, so the cluster's members are {}, whatever --initial-cluster says",
+        list.collect::<Vec<_>>().join(",")
+    ));
+    let data = format!("revision {revision} with digest {digest:016x}");
+    let plan = plan_of(&members, Some(&format!("{cluster_id:x} {data}")))?;
+    Ok((own_urls, Some(Plan { restored: Some(data), ..plan })))
 }
 
 /// Whether a folder was restored, and has not been started since. One that `kvorum recover` made is none: it
@@ -257,19 +282,11 @@ fn is_restored(folder: &Path) -> bool {
 /// Refuses a folder that was restored to any member but `first`: with such folders each of them would make a
 /// cluster of its own.
 fn second_copy(folder: &Path, first: Option<&str>) -> Refusal {
-    Refusal::failure(format!(
-        "{} was restored, and a restored node makes a new cluster of itself alone. Move it away, and {}. If this member is the one to begin with, name it alone in --initial-cluster",
-        folder.display(),
-        way_in(first)
-    ))
-}
-
-/// The way of a member without data into the cluster that `first` makes.
-fn way_in(first: Option<&str>) -> String {
     let first = first.map_or_else(String::new, |first| format!(" and {first} runs with what was restored"));
-    format!(
-        "start this member without any: it is sent everything once `etcdctl member add` has named it{first}"
-    )
+    Refusal::failure(format!(
+        "{} was restored, and a restored node makes a new cluster of itself alone. Move it away, and start this member without any: it is sent everything once `etcdctl member add` has named it{first}. If this member is the one to begin with, name it alone in --initial-cluster",
+        folder.display()
+    ))
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {
@@ -358,7 +375,7 @@ fn plan_of(members: &BTreeMap<String, Vec<Url>>, token: Option<&str>) -> Result<
     }
     let digest: [u8; 32] = digest.finalize().into();
     let key = digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-    Ok(Plan { members, key: format!("{key:016x}") })
+    Ok(Plan { members, key: format!("{key:016x}"), restored: None })
 }
 
 fn add_timing(values: &Values<'_>, options: &mut Options) -> Result<(), Refusal> {

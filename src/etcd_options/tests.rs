@@ -309,11 +309,14 @@ fn the_folder_of_an_etcd_is_refused_with_the_way_to_read_it() {
     let folder = dir.path().to_str().unwrap();
     fs::create_dir_all(dir.path().join("member/snap")).unwrap();
     let (code, message) = refusal(&Around::default(), &["--data-dir", folder]);
-    assert!(code == 1 && message.contains("kvorum restore --from ") && message.contains("kvorum migrate"));
+    assert!(code == 1 && message.contains("etcdctl snapshot save") && message.contains("kvorum migrate"));
     // A folder of this node says who it is, and the list of the first start counts no more.
     fs::write(dir.path().join("IDENTITY"), r#"{"format":1,"node_id":7}"#).unwrap();
     let config = launch(&["--data-dir", folder, "--initial-cluster=x=http://x:1"]).config;
     assert_eq!((config.id, &etcd(&config).plan), (7, &None));
+    fs::write(dir.path().join("member/snap/db"), "").unwrap();
+    let (_, message) = refusal(&Around::default(), &["--data-dir", folder]);
+    assert!(message.contains("both etcd's `member` and a node's own `IDENTITY`"), "{message}");
 }
 
 #[test]

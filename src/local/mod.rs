@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -107,7 +108,7 @@ impl LocalNode {
 
     /// True if this node is a member of a cluster, as of the last log entry that it has applied.
     pub(crate) fn is_member(&self) -> bool {
-        self.store.has_member(self.id())
+        self.store.has_member(self.id()) && !self.data.refounds()
     }
 
     /// True while the cluster is to begin with authentication on, and this node has not applied that yet.
@@ -115,13 +116,24 @@ impl LocalNode {
         self.config.security.initial_root_password_hash.is_some() && self.store.rules().was_never_enabled()
     }
 
-    /// True if this node's Raft log or state holds anything, as that of each member does.
+    /// True if this node's Raft log or state holds anything, as that of each member does. A restored state
+    /// counts only once its cluster is founded.
     ///
     /// # Errors
     /// When Raft has stopped.
     pub(crate) async fn is_initialized(&self) -> Result<bool, Error> {
         let initialized = self.raft.is_initialized().await;
-        initialized.map_err(|fatal| self.internal(fatal))
+        Ok(initialized.map_err(|fatal| self.internal(fatal))? && !self.data.refounds())
+    }
+
+    /// Refuses what would pass this node's state off as its cluster's while it has none of that yet.
+    pub(crate) fn refuse_if_empty(&self) -> Result<(), Error> {
+        if self.store.applied_index().load(Ordering::Acquire) > 0 {
+            return Ok(());
+        }
+        Err(Error::unavailable(
+            "this node has no data until its cluster has formed and sent it; start all members",
+        ))
     }
 
     /// False if others must not count on this node's data: it is damaged, or not yet all that the node once

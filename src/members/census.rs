@@ -94,6 +94,7 @@ impl Members {
         let asked =
             self.others().into_iter().map(|it| async move { (self.probe(ANY_NODE, it.addr).await, it) });
         let (key, is_etcds) = (self.node.config.plan_key(), self.node.config.etcd.is_some());
+        let restored = self.node.config.restored_data();
         for (answer, Listed { id, name, addr }) in join_all(asked).await {
             let mut known = match answer {
                 Ok(known) if known.run == self.node.suffrage.run() => continue,
@@ -106,7 +107,9 @@ impl Members {
             if is_formed(&known) {
                 census.clustered.push(addr.to_owned());
             }
-            if let Some(obstacle) = why_not_free(&known, id, key.as_deref().filter(|_| is_etcds)) {
+            let obstacle = why_not_restored_alike(&known, restored, key.as_deref());
+            let obstacle = obstacle.or_else(|| why_not_free(&known, id, key.as_deref().filter(|_| is_etcds)));
+            if let Some(obstacle) = obstacle {
                 census.obstacles.push(format!("{name} {obstacle}"));
                 continue;
             }
@@ -134,7 +137,10 @@ impl Members {
             return Some([&obstacles[..], &missing[..]].concat().join("; "));
         }
         let (needed, all) = census.majority();
-        let init = if self.node.config.etcd.is_some() {
+        let init = if self.node.config.restored_plan().is_some() {
+            "restore the others again with an --initial-cluster of their own, and add it later by `etcdctl member add`"
+                .to_owned()
+        } else if self.node.config.etcd.is_some() {
             "start the others with an --initial-cluster of their own, and add it later by `etcdctl member add`"
                 .to_owned()
         } else if voters.len() < needed {
@@ -187,8 +193,13 @@ impl Members {
 
     /// The words for this node when it was let into `cluster` and has heard nothing of it since.
     pub(super) fn only_invited(&self, cluster: ClusterId) -> String {
+        let anew = if self.node.data.restored_files().is_some() {
+            "move its data folder away and restore the snapshot again, for the members that are left"
+        } else {
+            "start this node with an empty data folder"
+        };
         format!(
-            "node {} belongs to cluster {cluster}, and no leader has told it of the members yet; start the others. If that cluster was never formed because its founder is gone for good, start this node with an empty data folder",
+            "node {} belongs to cluster {cluster}, and no leader has told it of the members yet; start the others. If that cluster was never formed because its founder is gone for good, {anew}",
             self.node.id()
         )
     }
@@ -219,6 +230,30 @@ impl Members {
 /// Whether the node that is `known` belongs to a cluster that has a log.
 fn is_formed(known: &Introduction) -> bool {
     known.cluster_id.is_some() && (known.initialized || !known.is_invited)
+}
+
+/// Why the node that is `known` does not fit this one, which has the `restored` data and the plan's `key`, if
+/// either of them was restored.
+fn why_not_restored_alike(known: &Introduction, restored: Option<&str>, key: Option<&str>) -> Option<String> {
+    let difference = match (restored, known.restored.as_deref()) {
+        (None, Some(_)) if is_formed(known) => return None,
+        (Some(_), _) if is_formed(known) => {
+            let cluster = known.cluster_id.as_deref().unwrap_or_default();
+            return Some(format!(
+                "belongs to cluster {cluster}, which this restored node does not join: stop that member and restore it from the same snapshot; or, to give the restored data up, start this node with an empty data folder"
+            ));
+        }
+        (Some(_), None) => "has no restored data, and this node has".to_owned(),
+        (None, Some(_)) => "has restored data, and this node has none".to_owned(),
+        (Some(own), Some(other)) if own != other => {
+            format!("was restored to {other}, and this node to {own}")
+        }
+        (Some(_), Some(_)) if known.plan.as_deref() != key => "was restored for another cluster".to_owned(),
+        (None, None) | (Some(_), Some(_)) => return None,
+    };
+    Some(format!(
+        "{difference}: restore the same snapshot into a new data folder on every member, with the same --initial-cluster and --initial-cluster-token"
+    ))
 }
 
 /// Why the node that is `known` can't be a member of a new cluster, if so. etcd's list also says which `id`
@@ -279,6 +314,25 @@ mod tests {
         ] {
             let found = obstacle(more).unwrap();
             assert!(found.contains(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn a_restored_member_fits_only_those_that_were_restored_alike() {
+        for (own, more, expected) in [
+            (None, json!({}), None),
+            (Some("a"), json!({ "restored": "a" }), None),
+            (Some("a"), json!({ "restored": "a", "cluster_id": "7", "is_invited": true }), None),
+            (None, json!({ "restored": "a", "cluster_id": "7" }), None),
+            (Some("a"), json!({ "restored": "a", "cluster_id": "7" }), Some("belongs to cluster 7")),
+            (Some("a"), json!({ "restored": "b" }), Some("was restored to b, and this node to a")),
+            (Some("a"), json!({ "restored": "a", "plan": "l" }), Some("was restored for another cluster")),
+            (Some("a"), json!({}), Some("has no restored data, and this node has")),
+            (None, json!({ "restored": "a" }), Some("has restored data, and this node has none")),
+        ] {
+            let found = why_not_restored_alike(&introduced(1, &more), own, Some("k"));
+            assert_eq!(found.is_some(), expected.is_some(), "{more}: {found:?}");
+            assert!(found.unwrap_or_default().starts_with(expected.unwrap_or_default()), "{more}");
         }
     }
 

@@ -2,8 +2,12 @@
 //!
 //! That node is the one with the lowest id, and `init` anywhere else is passed on to it. If it ends half way,
 //! its next run goes on with the cluster that it had begun, also if its folder is gone by then: the others
-//! know which one that was. A folder with restored data makes a cluster by itself, so among etcd's members
-//! only this node may begin with one.
+//! know which one that was. A folder of `kvorum restore` makes a cluster by itself, so among etcd's members
+//! only one may begin with it.
+//!
+//! Where etcd's tools have restored all members, the founder's state holds the data and names them already
+//! (`backups/offline/take_over.rs`). It invites the others, joins last, and sends them that state once they
+//! have elected it. They can't stand before they have it, so no leader is without it.
 //!
 //! A cluster has a random 64-bit id. Each first member writes it into its `IDENTITY` before Raft is
 //! initialised, and refuses every other cluster from then on.
@@ -30,6 +34,10 @@ impl Members {
     /// is there; [`Error::Invalid`] when the members make no sense.
     pub(crate) async fn init(&self, given: Vec<(NodeId, String)>) -> Result<(), Error> {
         self.refuse_if_taken().await?;
+        if self.node.config.restored_plan().is_some() {
+            let message = "this node was restored, and forms its cluster once all members run with the same data; its log says who is missing";
+            return Err(Error::Conflict { code: "already_initialized", message: message.to_owned() });
+        }
         let census = self.census().await;
         if !census.obstacles.is_empty() {
             return Err(Error::Conflict {
@@ -122,9 +130,17 @@ impl Members {
         let cluster_id =
             begun.map_or_else(ClusterId::random, Ok).map_err(|error| self.node.internal(error))?;
         let cluster_id = *self.founding.get_or_init(|| cluster_id);
+        let restored = self.node.config.restored_data();
+        let is_restored = restored.is_some();
+        if is_restored && !self.node.data.refounds() {
+            let message = "this node was restored, and another member was to found its cluster; restore all members again";
+            return Err(Error::Invalid(message.to_owned()));
+        }
         // In the order of their ids: of two attempts at once, one comes first to the first
-        // node, and the other ends there.
-        for (id, member) in &members {
+        // node, and the other ends there. A restored founder is a member from its own step on.
+        let mut order: Vec<_> = members.iter().collect();
+        order.sort_by_key(|(id, _)| is_restored && **id == mine);
+        for (id, member) in order {
             if *id == mine {
                 self.node.data.found(cluster_id).map_err(|error| {
                     let is_founded = matches!(error, DataDirError::OtherCluster { .. });
@@ -132,16 +148,23 @@ impl Members {
                 })?;
             } else {
                 let known = self.probe(*id, &member.addr).await.map_err(|error| unreachable(*id, &error))?;
+                if known.restored.as_deref() != restored {
+                    let advice = "restore the same snapshot on all members, or on none";
+                    return Err(Error::Invalid(format!("node {id} has other data than this one; {advice}")));
+                }
                 self.invite(&known, &member.addr, cluster_id, None).await?;
             }
         }
-        match self.node.raft.initialize(members).await {
-            Ok(()) => {}
-            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Err(self.already()),
-            Err(RaftError::APIError(InitializeError::NotInMembers(error))) => {
-                return Err(Error::Invalid(error.to_string()));
-            }
-            Err(RaftError::Fatal(fatal)) => return Err(self.node.internal(fatal)),
+        if is_restored {
+            self.node.suffrage.tell_raft();
+        } else {
+            self.node.raft.initialize(members).await.map_err(|error| match error {
+                RaftError::APIError(InitializeError::NotAllowed(_)) => self.already(),
+                RaftError::APIError(InitializeError::NotInMembers(error)) => {
+                    Error::Invalid(error.to_string())
+                }
+                RaftError::Fatal(fatal) => self.node.internal(fatal),
+            })?;
         }
         tracing::info!(%cluster_id, "initialized a new cluster");
         self.await_first_entry().await;

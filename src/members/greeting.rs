@@ -76,6 +76,9 @@ pub struct Introduction {
     /// Names the cluster that it was started to form with others; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<String>,
+    /// Names the restored data with which that cluster is to begin; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<String>,
     /// True if a cluster counts it among its members, and it has forgotten that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missed: bool,
@@ -118,7 +121,7 @@ impl Members {
             self.node.suffrage.join(cluster_id, log_end, &run).map_err(|error| {
                 let code = match error {
                     JoinError::Restarted => "wrong_node",
-                    JoinError::Folder(_) => "wrong_cluster",
+                    JoinError::Restored | JoinError::Folder(_) => "wrong_cluster",
                 };
                 Error::Conflict { code, message: error.to_string() }
             })?;
@@ -147,6 +150,7 @@ impl Members {
                 .filter(|_| knows_secret || !self.node.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.consensus.view().membership)),
             plan: self.node.config.plan_key(),
+            restored: self.node.config.restored_data().map(str::to_owned),
             is_missed: self.node.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
             is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),

@@ -46,6 +46,14 @@ pub(super) fn start(config: &Config, members: &Arc<Members>, runtime: &Handle) {
     runtime.spawn(async move {
         if let Some(etcd) = &members.node.config.etcd {
             become_member(&members, quiet).await;
+            match members.node.data.set_restored_aside() {
+                Ok(Some(kept)) => tracing::info!(
+                    "the restored files are kept in {}; nothing reads them any more, and they may be deleted",
+                    kept.display()
+                ),
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%error, "the restored files stay where they are until the next start"),
+            }
             announce(&members, etcd).await;
         } else if members.node.is_initialized().await.unwrap_or(true) {
             tracing::info!(
@@ -253,7 +261,7 @@ mod tests {
         let members: BTreeMap<_, _> = members.iter().map(|(id, addr)| (*id, founder(addr))).collect();
         EtcdNode {
             card: MemberCard { name: "a".to_owned(), ..MemberCard::default() },
-            plan: Some(Plan { members, key: "k".to_owned() }),
+            plan: Some(Plan { members, key: "k".to_owned(), restored: None }),
             clients: Vec::new(),
             probes: Vec::new(),
             peers: Vec::new(),

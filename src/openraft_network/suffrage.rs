@@ -44,6 +44,11 @@ pub enum JoinError {
     /// The invitation is for an earlier run of the node.
     #[error("this node was restarted after it had been asked; ask it again")]
     Restarted,
+    /// The node would give up the data that it was restored with.
+    #[error(
+        "this node was restored from a snapshot, and joins no cluster that runs; restore all members from it, or start this one with an empty data folder"
+    )]
+    Restored,
     /// The node belongs to another cluster, or the file system refuses.
     #[error(transparent)]
     Folder(#[from] DataDirError),
@@ -115,19 +120,23 @@ impl Suffrage {
     pub fn claimed_by(&self) -> Option<ClusterId> {
         let (cluster, heard) = (*self.inner.claimed.lock())?;
         let counts = self.inner.data.belonging().is_none() && heard.elapsed() < CLAIM;
-        counts.then_some(cluster)
+        // An operator who restores a member has given its former cluster up.
+        (counts && self.inner.data.restored_files().is_none()).then_some(cluster)
     }
 
     /// Takes part in `cluster` from now on, and votes once its log has reached `end`; at
     /// once if there is none. The invitation is for the node's run called `run`.
     ///
     /// # Errors
-    /// When this is another run, the node belongs to another cluster, or the file system
-    /// refuses.
+    /// When this is another run, the node belongs to another cluster or was restored for a new one, or the
+    /// file system refuses.
     pub fn join(&self, cluster: ClusterId, end: Option<LogPosition>, run: &str) -> Result<(), JoinError> {
         if self.inner.data.belonging().is_none() {
             if run != self.inner.run {
                 return Err(JoinError::Restarted);
+            }
+            if self.inner.data.refounds() || (end.is_some() && self.inner.data.restored_files().is_some()) {
+                return Err(JoinError::Restored);
             }
             self.inner.data.join(cluster, end)?;
             self.catch_up();
@@ -173,7 +182,7 @@ impl Suffrage {
     }
 
     /// Lets the node stand for election unless something is against it.
-    fn tell_raft(&self) {
+    pub(crate) fn tell_raft(&self) {
         let stands_back = self.inner.stands_back.lock();
         (self.inner.stand)(!*stands_back && self.may_lead().is_ok());
     }
@@ -209,8 +218,12 @@ impl Suffrage {
     /// True if the node may vote.
     ///
     /// # Errors
-    /// [`Refusal::CatchingUp`] as long as it may lack what it once confirmed.
+    /// [`Refusal::CatchingUp`] as long as it may lack what it once confirmed, and [`Refusal::NoCluster`] as
+    /// long as its restored state waits for a cluster.
     pub fn may_vote(&self) -> Result<(), Refusal> {
+        if self.inner.data.refounds() {
+            return Err(Refusal::NoCluster);
+        }
         match self.missing() {
             Some(end) if !reaches(self.inner.durable_log.borrow().as_ref(), end) => {
                 Err(Refusal::CatchingUp { end })

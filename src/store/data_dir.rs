@@ -14,6 +14,7 @@
 //! DATA/damaged/          what it held before, if there was room for it
 //! DATA/tls/              certificates that the node has made for itself, if it was told to
 //! DATA/moments           when the node had reached which revision; only notes
+//! DATA/member.restored/  etcd's restored files, until the node is a member; then `member.imported/`
 //! DATA/log/              the Raft log (RocksDB)
 //! DATA/state/CURRENT     name of the generation that is in use
 //! DATA/state/gen-N/      the state machine (RocksDB)
@@ -25,10 +26,12 @@
 //! module refuses what it does not recognise and never deletes what it did not make.
 //!
 //! `identity.rs` has the file `IDENTITY`, `belonging.rs` the node's place in a cluster, `lock.rs` the file
-//! `LOCK`, `marker.rs` the empty files, and `creation.rs` makes folders and files that survive a crash.
+//! `LOCK`, `marker.rs` the empty files, `etcd_files.rs` those of a restored etcd, and `creation.rs` makes
+//! folders and files that survive a crash.
 
 mod belonging;
 mod creation;
+mod etcd_files;
 mod identity;
 mod lock;
 mod marker;

@@ -5,6 +5,9 @@
 //! next time, it makes itself the only member, at the address with which it was started. Its log
 //! begins behind the state: whoever joins later has to be sent a snapshot, for no log leads there.
 //!
+//! The founder of a cluster that etcd's tools have restored does the same for all of its members, and names
+//! the cluster only once they have agreed (`members/founding.rs`).
+//!
 //! A crash may come at any moment. As long as `IDENTITY` says so, each start starts over with what lies
 //! there. It says something else only once state and log are on disk, by naming the new cluster.
 //! The new cluster has an id of its own, so that members of the former one are refused as those of any other.
@@ -31,7 +34,7 @@ use crate::codec::{read_versioned, versioned};
 use crate::command::MAX_BUMPED_REVISION;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, Meter, OLDEST_REVISION, RangeQuery, ReadError, Store};
-use crate::{LogId, Member, Membership, StoredMembership};
+use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 
 /// The cell with the archive of the cluster whose state a new one has begun with.
 const FORMER: &str = "former";
@@ -39,13 +42,17 @@ const FORMER_VERSION: u8 = 1;
 /// Leases that get their time anew in one batch.
 const LEASES_AT_ONCE: usize = 4_096;
 
-/// Makes the state in `data` that of a cluster whose only member is this node, at `addr`, and removes
+/// Makes the state in `data` that of a cluster whose voters are `members`, this node among them, and removes
 /// what is left of the former log. Answers the log id behind which the new log is to begin. Durable when
 /// this returns, and may be repeated.
 ///
 /// # Errors
 /// [`DataDirError::NothingRestored`] when there is no state, and when the storage fails.
-pub fn adopt_state(data: &DataDir, addr: &str, options: &EngineOptions) -> Result<LogId, DataDirError> {
+pub fn adopt_state(
+    data: &DataDir,
+    members: BTreeMap<NodeId, Member>,
+    options: &EngineOptions,
+) -> Result<LogId, DataDirError> {
     if generation::current(&data.state())?.is_none() {
         return Err(DataDirError::NothingRestored(data.state()));
     }
@@ -55,8 +62,8 @@ pub fn adopt_state(data: &DataDir, addr: &str, options: &EngineOptions) -> Resul
     let id = data.node_id();
     // Of term 0, as the entry with which each new cluster begins: all that leaders write comes later.
     let log_id = LogId::new(LeaderId::new(0, id), Applied::of(store)?.index() + 1);
-    let members = BTreeMap::from([(id, Member { addr: addr.to_owned() })]);
-    let membership = Membership::new(vec![BTreeSet::from([id])], members).expect("the voter has an address");
+    let voters: BTreeSet<_> = members.keys().copied().collect();
+    let membership = Membership::new(vec![voters], members).expect("each voter has an address");
     let membership = StoredMembership::new(Some(log_id), membership);
     let applied = Applied { log_id: Some(log_id), membership };
     let mut session = store.begin();
@@ -78,7 +85,10 @@ pub fn forget_log(data: &DataDir) -> Result<(), StorageError> {
 }
 
 /// Removes all that is in a folder, but not the folder: a disk may be mounted there.
-fn clear(folder: &Path) -> Result<(), StorageError> {
+///
+/// # Errors
+/// When the file system refuses.
+pub fn clear(folder: &Path) -> Result<(), StorageError> {
     let failed = |error: io::Error| StorageError::file("reading the folder", folder, &error);
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,

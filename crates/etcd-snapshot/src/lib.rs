@@ -11,12 +11,14 @@
 //!   and goes on: order and fields that would make etcd stop are refused here.
 //! - The reader takes no byte of the file on trust: lengths and page ids are checked
 //!   before they are followed or allocated by, and every walk ends.
+//! - [`Restored`] reads the folder that a restore makes of such a file.
 
 mod cursor;
 mod packing;
 mod page;
 mod reader;
 mod record;
+mod restored;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -27,4 +29,5 @@ pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
+pub use restored::{NotRestored, Restored};
 pub use writer::{Sealed, SnapshotInfo, WriteError, Writer};

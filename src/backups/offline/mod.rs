@@ -10,6 +10,7 @@
 //!   (`archived.rs`) of each cluster (`choice.rs`). With an earlier revision it takes back what came later.
 //! - `recover.rs` takes the folder of the best survivor, when a majority of the voters is gone for good,
 //!   and applies what its log still holds.
+//! - `take_over.rs` runs at the start of a node, on a folder that etcd's own tools have restored.
 //! - `past.rs` makes no lasting folder: it opens stored states for `kvorum undo`, `diff` and `history`.
 //! - Of new clusters, revisions go on far above all that clients can have seen, and everything before is
 //!   compacted. Otherwise revisions would repeat: programs that watch from one they remember would miss
@@ -31,13 +32,12 @@ mod recover;
 mod restore;
 mod site;
 mod source;
+mod take_over;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
-
 use self::outcome::{FAILED, Failure, Format, USAGE, tell};
-use crate::NodeId;
+use crate::config::Config;
 use crate::mvcc::EngineOptions;
 
 pub use recover::{HELP as RECOVER_HELP, RecoverArgs};
@@ -72,13 +72,27 @@ pub fn recover(args: &RecoverArgs) -> u8 {
 
 /// Makes a stopped node go on alone with its data, as etcd's `--force-new-cluster` does: at its next start it
 /// is the only member of a new cluster. That counts once: a node that was alone then, or belonged to no
-/// cluster, stays with those who join it later. The folder is made for node `id` if there is none.
+/// cluster, stays with those who join it later. The folder is made if there is none.
 ///
 /// # Errors
 /// Why not, and what to do.
-pub fn force_new_cluster(folder: &Path, id: NodeId) -> Result<(), String> {
-    recover::make_alone(folder, id).map_err(|Failure { message, hint, .. }| match hint {
+pub fn force_new_cluster(config: &Config) -> Result<(), String> {
+    take_over_restored(config)?;
+    recover::make_alone(&config.data_dir, config.id).map_err(in_one_line)
+}
+
+/// Makes a node's data folder of one that `etcdutl snapshot restore` has made, or goes on with that. Nothing
+/// happens to any other folder.
+///
+/// # Errors
+/// Why not, and what to do. The restored files are unchanged then.
+pub fn take_over_restored(config: &Config) -> Result<(), String> {
+    take_over::take_over(config).map_err(in_one_line)
+}
+
+fn in_one_line(Failure { message, hint, .. }: Failure) -> String {
+    match hint {
         Some(hint) => format!("{message}; {hint}"),
         None => message,
-    })
+    }
 }

@@ -317,7 +317,12 @@ fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
 
     // The first start ends before the new cluster has its id.
     let folder = DataDir::open(&data, 1).unwrap();
-    let end = adopt_state(&folder, "elsewhere:1", &OPTIONS).unwrap();
+    let end = adopt_state(
+        &folder,
+        [(folder.node_id(), Member { addr: "elsewhere:1".to_owned() })].into(),
+        &OPTIONS,
+    )
+    .unwrap();
     drop(folder);
     for _ in 0..2 {
         let node = Node::start(NOWHERE, |config| config.data_dir.clone_from(&data));
@@ -372,18 +377,18 @@ fn a_node_that_was_to_leave_its_cluster_when_it_was_alone_stays_with_those_who_j
     fs::create_dir(&laid).unwrap();
     refound_at_start(&laid, 1).unwrap();
     drop(Node::start_alone(NOWHERE, |config| config.data_dir.clone_from(&alone)));
-    force_new_cluster(&alone, 1).unwrap();
+    force_new_cluster(&Config::with_defaults(1, &alone)).unwrap();
     let data = DataDir::open(&alone, 1).unwrap();
     assert!(data.was_recovered() && data.belonging().is_some());
 
     for folder in [&missing, &laid] {
-        force_new_cluster(folder, 2).unwrap();
+        force_new_cluster(&Config::with_defaults(2, folder)).unwrap();
         let data = DataDir::open(folder, 2).unwrap();
         assert_eq!((data.refounds(), data.belonging()), (folder == &laid, None));
         drop(data);
         make_member(folder, 2, 5, None);
         // The option is still there when the node starts again.
-        force_new_cluster(folder, 2).unwrap();
+        force_new_cluster(&Config::with_defaults(2, folder)).unwrap();
         let belonging = DataDir::open(folder, 2).unwrap().belonging();
         assert_eq!(belonging.map(|it| it.cluster_id), Some(ClusterId(7)));
     }
