@@ -20,6 +20,7 @@ mod leadership;
 mod proposer;
 mod reads;
 mod token_clock;
+mod vigil;
 mod write_queue;
 
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use self::read_index::ReadIndex;
 use self::readiness::{Lookout, Readiness};
 use self::token_clock::TokenClock;
 use self::view::{View, why_no_leader};
+use self::vigil::Vigil;
 use self::write_queue::{Fate, WriteQueue};
 use crate::command::{Command, Outcome, Proposal, Write};
 use crate::deadline::Deadline;
@@ -105,6 +107,14 @@ impl Consensus {
             started: tokio::time::Instant::now(),
         };
         let readiness = Readiness::start(lookout, runtime);
+        let vigil = Vigil {
+            raft: raft.clone(),
+            transport: transport.clone(),
+            suffrage: node.suffrage.clone(),
+            view: view.clone(),
+            patience: config.raft.election_timeout_max,
+        };
+        runtime.spawn(vigil.run());
         let backlog = Backlog::new(gate.refusals.clone(), config.limits.max_inflight_requests);
         let has_list = config.etcd.is_some() || !config.network.join.is_empty();
         let hindrance = Mutex::new((!has_list).then(|| INIT.to_owned()));

@@ -14,12 +14,14 @@ pub use real::AnswerBody;
 pub use real::Carrier;
 
 /// Why a request was not answered.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Lost {
     /// No connection: the peer certainly did not see the request.
     pub is_unseen: bool,
     /// The peer is there, and does not prove the cluster's secret.
     pub lacks_secret: bool,
+    /// The peer's system has said that nothing listens there.
+    pub is_refused: bool,
     /// Why.
     pub reason: String,
 }
@@ -90,12 +92,14 @@ mod real {
             };
             let lost = |error: hyper_util::client::legacy::Error| {
                 if let Some(reason) = refused_certificate(&error) {
-                    return Lost { is_unseen: true, lacks_secret: false, reason: reason.to_owned() };
+                    return Lost { is_unseen: true, reason: reason.to_owned(), ..Lost::default() };
                 }
                 let cause = root_cause(&error);
                 let lacks_secret =
                     matches!(cause.downcast_ref(), Some(ConnectError::NoSecret | ConnectError::OtherSecret));
-                Lost { is_unseen: error.is_connect(), lacks_secret, reason: cause.to_string() }
+                let is_refused =
+                    cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
+                Lost { is_unseen: error.is_connect(), lacks_secret, is_refused, reason: cause.to_string() }
             };
             client.request(request).await.map_err(lost)
         }

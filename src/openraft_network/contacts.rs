@@ -1,9 +1,11 @@
 //! Findings about peers: who can't be reached, who belongs to no cluster, and who has left this one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::inbound::Refusal;
 use super::transport::ANY_NODE;
@@ -18,6 +20,10 @@ pub struct Contacts {
     strangers: Mutex<BTreeSet<NodeId>>,
     /// Told when there is another of them.
     stranger: Notify,
+    /// Told when a peer has ended its stream of appends.
+    hangup: Notify,
+    /// When this node last took its leader for gone.
+    doubted: Mutex<Option<Instant>>,
     /// Peers that have left the cluster and gone on as another one, each with its words.
     departed: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -37,6 +43,29 @@ impl Contacts {
         if code == Some(Refusal::LEFT) && self.departed.lock().insert(target, message.to_owned()).is_none() {
             tracing::error!(node = target, addr, "{message}");
         }
+    }
+
+    /// Takes note that a peer has ended its stream of appends, as a leader does whose process is gone.
+    pub(super) fn note_hangup(&self) {
+        self.hangup.notify_one();
+    }
+
+    /// Waits until a peer has ended its stream of appends since the last call.
+    ///
+    /// # Cancel safety
+    /// May be dropped and called again, by one task.
+    pub async fn hangup(&self) {
+        self.hangup.notified().await;
+    }
+
+    /// Takes note that this node takes its leader for gone.
+    pub fn note_doubt(&self) {
+        *self.doubted.lock() = Some(Instant::now());
+    }
+
+    /// The time since it last did, if ever.
+    pub(super) fn since_doubt(&self) -> Option<Duration> {
+        self.doubted.lock().map(|at| at.elapsed())
     }
 
     /// The words of a peer that has left the cluster and gone on as another one, if there is one.

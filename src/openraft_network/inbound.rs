@@ -6,13 +6,16 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::poll_fn;
+use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -323,7 +326,7 @@ impl Inbound {
     ) -> Result<mpsc::Receiver<Bytes>, Refusal> {
         self.take_part(sender)?;
         let (answers, receiver) = mpsc::channel(STREAM_WINDOW);
-        let (this, raft) = (self.clone(), self.inner.raft.clone());
+        let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
         let mut closed = self.inner.closed.subscribe();
         self.inner.runtime.spawn(async move {
             let mut decoder = FrameDecoder::new(encoding);
@@ -334,14 +337,15 @@ impl Inbound {
                 let answer: StreamAppendResult<TypeConfig> = tokio::select! {
                     result = results.next() => match result {
                         Some(Ok(answer)) => answer,
-                        Some(Err(_)) | None => return,
+                        Some(Err(_)) | None => break,
                     },
                     _ = closed.wait_for(|closed| *closed) => return,
                 };
                 if answers.send(encode_frame(&answer, encoding)).await.is_err() {
-                    return;
+                    break;
                 }
             }
+            transport.contacts().note_hangup();
         });
         Ok(receiver)
     }
@@ -367,7 +371,25 @@ impl Inbound {
         let request = VoteRequest::decode(encoding, body)?;
         check_vote(&request)?;
         self.inner.suffrage.may_vote()?;
+        if let Some(vote) = self.follows_again().await? {
+            return Ok(VoteResponse::<TypeConfig>::new(vote, None, false).encode(encoding));
+        }
         Ok(self.inner.raft.pre_vote(request).await.map_err(stopped)?.encode(encoding))
+    }
+
+    /// The vote of a leader that has spoken lately, and after this node took it for gone. Openraft never renews
+    /// a lease that was ended, so one false alarm would weaken the leader for the rest of its term.
+    async fn follows_again(&self) -> Result<Option<Vote>, Refusal> {
+        let contacts = self.inner.transport.contacts();
+        if contacts.since_doubt().is_none() {
+            return Ok(None);
+        }
+        let asking = self.inner.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified()));
+        let (vote, heard) = asking.await.map_err(stopped)?;
+        let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
+        let silence = heard.map_or(Duration::MAX, |heard| heard.elapsed());
+        let is_back = silence < lease && Some(silence) < contacts.since_doubt();
+        Ok((vote.is_committed() && is_back).then_some(vote))
     }
 
     /// `/transfer-leader`.

@@ -181,6 +181,11 @@ impl Suffrage {
         }
     }
 
+    /// True if nothing keeps the node from standing for election.
+    pub fn stands(&self) -> bool {
+        !*self.inner.stands_back.lock() && self.may_lead().is_ok()
+    }
+
     /// Lets the node stand for election unless something is against it.
     pub(crate) fn tell_raft(&self) {
         let stands_back = self.inner.stands_back.lock();

@@ -130,6 +130,17 @@ impl CallError {
     }
 }
 
+/// The outcome of a call that only asks whether a process is there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Knock {
+    /// Something has answered.
+    Answered,
+    /// The system there has said that nothing listens.
+    Refused,
+    /// Neither.
+    Unclear,
+}
+
 /// The node's end of all connections to peers.
 #[derive(Debug, Clone)]
 pub struct Transport {
@@ -301,6 +312,17 @@ impl Transport {
         self.inner.withholds_snapshots.load(Ordering::Relaxed)
     }
 
+    /// Looks whether a process listens at `addr`. It has no deadline of its own.
+    pub async fn knock(&self, addr: &str) -> Knock {
+        let request = Request::post(format!("http://{addr}{GREETING}")).header(HEADER_FROM, self.node_id());
+        let Ok(request) = request.body(whole("{}".into())) else { return Knock::Unclear };
+        match self.inner.carrier.send(Purpose::Heartbeat, request).await {
+            Ok(_) => Knock::Answered,
+            Err(Lost { is_refused: true, .. }) => Knock::Refused,
+            Err(_) => Knock::Unclear,
+        }
+    }
+
     /// Starts a POST and returns once the peer's response head is here.
     ///
     /// # Errors
@@ -356,7 +378,7 @@ impl Transport {
         let request = request.body(body).map_err(|error| broken(error.to_string()))?;
         let response = inner.carrier.send(purpose, request).await.map_err(|lost| {
             self.exchange(target).failed();
-            let Lost { is_unseen, lacks_secret, reason } = lost;
+            let Lost { is_unseen, lacks_secret, is_refused: _, reason } = lost;
             if !is_unseen {
                 return broken(reason);
             }

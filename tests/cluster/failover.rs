@@ -65,6 +65,58 @@ async fn three_nodes_in_process_elect_another_leader_when_it_is_dropped() {
     fails_over(Mode::InProcess).await;
 }
 
+/// Nodes whose election timeout is longer than any test waits.
+fn patient() -> Builder {
+    Builder::new().options(|options| {
+        (options.election_timeout_min_ms, options.election_timeout_max_ms) = (Some(300_000), Some(400_000));
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_process_is_gone_is_replaced_without_an_election_timeout() {
+    let mut cluster = patient().form(3).await;
+    let old = cluster.leader().await;
+    cluster.put(old, "before", "1").await.ok();
+    cluster.settle().await;
+    cluster.node(old).kill();
+    let new = cluster.leader().await;
+    assert_eq!(cluster.get(new, "before", "linearizable").await.as_deref(), Some("1"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_closed_connections_nor_voters_that_are_refused_in_turn_depose_a_leader() {
+    let cluster = patient().with_links().form(3).await;
+    let leader = cluster.leader().await;
+    let (doubter, term) = (cluster.other_than(leader), cluster.status(leader).await.term);
+    let other = 6 - leader - doubter;
+    let load = Load::start(&[cluster.addr(leader).to_owned()], 2);
+    for _ in 0..3 {
+        cluster.links.reset(leader, other);
+        cluster.links.reset(leader, doubter);
+        load.progress(20).await;
+    }
+    let doubts = |id| cluster.nodes[&id].log().contains("refuses new ones");
+    assert!(!doubts(doubter) && !doubts(other));
+
+    for id in [doubter, other] {
+        // Long enough for the other one to have found the leader again.
+        load.progress(500).await;
+        cluster.links.shut(leader, true);
+        eventually("it takes the leader for gone", async || {
+            cluster.links.reset(id, leader);
+            cluster.links.reset(leader, id);
+            if doubts(id) { Ok(()) } else { Err("not yet".to_owned()) }
+        })
+        .await;
+        load.progress(200).await;
+        cluster.links.shut(leader, false);
+    }
+    load.stop().await;
+    for id in cluster.ids() {
+        assert_eq!(cluster.status(id).await.term, term, "node {id}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_the_leader_under_load_loses_nothing_acknowledged() {
     let mut cluster = Builder::new().form(3).await;

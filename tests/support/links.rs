@@ -14,7 +14,7 @@ use kvorum_rig::proxy::{Callers, Proxy};
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     links: links::Links,
-    proxies: Vec<Proxy>,
+    proxies: Vec<(NodeId, Proxy)>,
 }
 
 impl Links {
@@ -39,6 +39,18 @@ impl Links {
     pub(crate) fn refuse(&self, from: NodeId, to: NodeId) {
         self.bar(from, to);
         self.links.reset_opened([(from, to)]);
+    }
+
+    /// Closes the connections that `from` has made to `to`; new ones get through.
+    pub(crate) fn reset(&self, from: NodeId, to: NodeId) {
+        self.links.reset_opened([(from, to)]);
+    }
+
+    /// While `node` is shut, the system refuses new connections to it, as if its process were gone.
+    pub(crate) fn shut(&self, node: NodeId, is_shut: bool) {
+        for (_, proxy) in self.proxies.iter().filter(|(target, _)| *target == node) {
+            proxy.set_open(!is_shut);
+        }
     }
 
     /// Cuts `node` off from `others`, both ways.
@@ -66,6 +78,6 @@ impl Links {
     pub(crate) fn serve(&mut self, target: NodeId, outer: String, inner: String) {
         let proxy = Proxy::new(&self.links, Callers::Peers, target, outer, inner);
         proxy.set_open(true);
-        self.proxies.push(proxy);
+        self.proxies.push((target, proxy));
     }
 }

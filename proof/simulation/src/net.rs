@@ -227,11 +227,8 @@ pub(crate) fn carry(
         let (head, body) = request.into_parts();
         let to = head.uri.authority().and_then(|addr| node_at(addr.as_str()));
         let Some(to) = to else {
-            return Err(Lost {
-                is_unseen: true,
-                lacks_secret: false,
-                reason: "there is no such host".to_owned(),
-            });
+            let reason = "there is no such host".to_owned();
+            return Err(Lost { is_unseen: true, reason, ..Lost::default() });
         };
         trace::note(|| format!("{from}>{to} {purpose:?} {}", head.uri.path()));
         // A connection of the pool, or one that has to be made.
@@ -239,7 +236,7 @@ pub(crate) fn carry(
         sleep(delay(from, to)).await;
         if is_new && (is_cut(from, to) || is_cut(to, from)) {
             sleep(CONNECT_TIMEOUT).await;
-            return Err(Lost { is_unseen: true, lacks_secret: false, reason: "no answer".to_owned() });
+            return Err(Lost { is_unseen: true, reason: "no answer".to_owned(), ..Lost::default() });
         }
         pass(from, to).await;
         let Some((there, doors)) = with(|net| net.peers.get(&to).cloned()) else {
@@ -247,7 +244,12 @@ pub(crate) fn carry(
             pass(to, from).await;
             // One of the pool was broken by its other end.
             let reason = if is_new { "connection refused" } else { "connection reset" };
-            return Err(Lost { is_unseen: is_new, lacks_secret: false, reason: reason.to_owned() });
+            return Err(Lost {
+                is_unseen: is_new,
+                is_refused: is_new,
+                reason: reason.to_owned(),
+                ..Lost::default()
+            });
         };
         let (up, arriving) = mpsc::channel(UNDER_WAY);
         let (down, mut answered) = mpsc::channel(UNDER_WAY);
@@ -259,11 +261,7 @@ pub(crate) fn carry(
         there.spawn(serve(doors, head, arriving, answering, Wire::new(to, from, down)));
         let Ok((status, due)) = answer.await else {
             sleep(delay(to, from)).await;
-            return Err(Lost {
-                is_unseen: false,
-                lacks_secret: false,
-                reason: "connection reset".to_owned(),
-            });
+            return Err(Lost { reason: "connection reset".to_owned(), ..Lost::default() });
         };
         sleep_until(due).await;
         pass(to, from).await;
