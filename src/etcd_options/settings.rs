@@ -256,10 +256,13 @@ fn cluster_of_folder(
         members.insert(own.name.clone(), own_urls.clone());
     }
     let list = members.iter().map(|(name, urls)| format!("{name}={}", texts(urls).join(",")));
-    notes.push(format!(
-        "the data folder was restored, so the cluster's members are {}, whatever --initial-cluster says",
-        list.collect::<Vec<_>>().join(",")
-    ));
+    let list: BTreeSet<_> = list.collect();
+    if values.list("initial-cluster").is_some_and(|given| BTreeSet::from_iter(given) != list) {
+        notes.push(format!(
+            "the data folder was restored, so the cluster's members are {}, whatever --initial-cluster says",
+            Vec::from_iter(list).join(",")
+        ));
+    }
     let data = format!("revision {revision} with digest {digest:016x}");
     let plan = plan_of(&members, Some(&format!("{cluster_id:x} {data}")))?;
     Ok((own_urls, Some(Plan { restored: Some(data), ..plan })))

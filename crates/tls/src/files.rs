@@ -218,7 +218,11 @@ impl Material {
         let mut revoked = Vec::new();
         if let Some((path, text)) = files.revoked.as_deref().zip(contents.revoked.as_deref()) {
             revoked = revocations(path, text)?;
-            trusted = trusted.revoking(&revoked).map_err(|error| Error::unusable(path, &error))?;
+            trusted = trusted.revoking(&revoked).map_err(|error| {
+                let advice = "a list must be of version 2, which `openssl ca -gencrl` makes only if its \
+                              configuration has `crlnumber`";
+                Error::unusable(path, &format!("{error}; {advice}"))
+            })?;
         }
         Ok(Self { own: Arc::new(own), trusted: Arc::new(trusted), revoked, expiries, doubt })
     }

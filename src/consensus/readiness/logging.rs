@@ -96,7 +96,8 @@ fn misplaced(membership: &StoredMembership, node: NodeId, advertised: &str) -> O
     Some(format!(
         "the cluster calls this node at {known}, and it was started at {advertised}; unless the first leads \
          here too, no other node reaches this one: start it at {known}, or move it with `kvorum member move \
-         {node} {advertised}` or `etcdctl member update {node:x}`, if that is not done yet"
+         {node} {advertised}` or `etcdctl member update {node:x} --peer-urls=http://{advertised}`, unless \
+         that is done already"
     ))
 }
 
