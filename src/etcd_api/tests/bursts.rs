@@ -78,7 +78,8 @@ async fn calls_that_are_too_many_are_refused_and_keep_their_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_are_given_up_at_once_keep_their_connection() {
     let _turn = TURN.lock().await;
-    let fixture = Fixture::roomy(MANY);
+    // The last call may arrive before the node has heard that the others were given up.
+    let fixture = Fixture::roomy(2 * MANY);
     let channel = fixture.wide_channel().await;
     let hanging: Vec<_> = (0..MANY)
         .map(|_| {
