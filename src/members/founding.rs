@@ -5,7 +5,7 @@
 //! know which one that was. A folder of `kvorum restore` makes a cluster by itself, so among etcd's members
 //! only one may begin with it.
 //!
-//! Where etcd's tools have restored all members, the founder's state holds the data and names them already
+//! The founder's state holds the data and names the members already if etcd's tools have restored them all
 //! (`backups/offline/take_over.rs`). It invites the others, joins last, and sends them that state once they
 //! have elected it. They can't stand before they have it, so no leader is without it.
 //!

@@ -104,7 +104,7 @@ pub enum MemberAction {
     Move {
         /// The member's id
         id: u64,
-        /// Where the other nodes are to reach it
+        /// The address at which the other nodes are to reach it
         #[arg(value_name = "HOST:PORT")]
         addr: String,
         #[command(flatten)]

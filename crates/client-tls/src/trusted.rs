@@ -82,7 +82,7 @@ impl Trusted {
         Ok(self)
     }
 
-    /// Those of the certificates that may sign others, if there are any.
+    /// The certificates that may sign others, if there are any.
     pub fn authorities(&self) -> Option<Arc<RootCertStore>> {
         (!self.authorities.is_empty()).then(|| Arc::new(self.authorities.clone()))
     }
