@@ -36,12 +36,14 @@ mod real {
 
     use futures_util::TryFutureExt as _;
     use hyper::Uri;
-    use hyper::rt::{Read, ReadBufCursor, Write};
+    use hyper::rt::{Executor, Read, ReadBufCursor, Write};
     use hyper_util::client::legacy::Client;
     use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-    use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+    use hyper_util::rt::{TokioIo, TokioTimer};
     use kvorum_tls::{ConnectError, Connector, Stream, refused_certificate};
     use tokio::net::TcpStream;
+    use tokio::runtime::Handle;
+    use tokio::task::JoinSet;
     use tower_service::Service;
 
     use super::{Lost, PeerBody, Purpose, Request, Response};
@@ -72,7 +74,10 @@ mod real {
     }
 
     impl Carrier {
-        /// A carrier that makes its connections by `connector`.
+        /// A carrier that makes its connections by `connector`, and keeps them on the current runtime.
+        ///
+        /// # Panics
+        /// Outside of a runtime.
         pub fn new(connector: &Connector) -> Self {
             let client = || new_client(connector.clone());
             Self { append: client(), heartbeat: client(), snapshot: client(), forward: client() }
@@ -110,10 +115,22 @@ mod real {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         tcp.set_keepalive(Some(Duration::from_secs(10)));
-        Client::builder(TokioExecutor::new())
+        let home = Home(Handle::current());
+        Client::builder(home.clone())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_timer(TokioTimer::new())
-            .build(Dialer { tcp, connector })
+            .build(Dialer { tcp, connector, home })
+    }
+
+    /// The runtime of all connections. One that was made on a client's thread would be pooled, and each of
+    /// Raft's messages on it would wake that thread and wait for it.
+    #[derive(Debug, Clone)]
+    struct Home(Handle);
+
+    impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Home {
+        fn execute(&self, task: F) {
+            self.0.spawn(task);
+        }
     }
 
     /// Makes connections to peers, whose addresses don't say whether they speak TLS.
@@ -121,6 +138,7 @@ mod real {
     struct Dialer {
         tcp: HttpConnector,
         connector: Connector,
+        home: Home,
     }
 
     impl Service<Uri> for Dialer {
@@ -133,12 +151,17 @@ mod real {
         }
 
         fn call(&mut self, peer: Uri) -> Self::Future {
-            let Self { mut tcp, connector } = self.clone();
-            Box::pin(async move {
+            let Self { mut tcp, connector, home } = self.clone();
+            // A socket belongs to the runtime on which it is opened.
+            let connecting = async move {
                 let host = peer.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
                 let dial = || tcp.call(peer.clone()).map_ok(TokioIo::into_inner);
                 Ok(Link(TokioIo::new(connector.connect(dial, host).await?)))
-            })
+            };
+            // The set ends its task when the call is given up.
+            let mut task = JoinSet::new();
+            task.spawn_on(connecting, &home.0);
+            Box::pin(async move { task.join_next().await.expect("the set has a task")? })
         }
     }
 
@@ -219,5 +242,40 @@ impl Carrier {
     ) -> Result<Response<AnswerBody>, Lost> {
         let carried = crate::simulation::world().carry(purpose, request);
         carried.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::TcpListener;
+    use std::time::Duration;
+
+    use tokio::runtime::{Builder, Runtime};
+
+    use super::*;
+
+    #[test]
+    fn a_connection_outlives_the_runtime_of_the_caller_that_asked_for_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let home = Runtime::new().unwrap();
+        let carrier = home.block_on(async { Carrier::default() });
+        let (go, going) = std::sync::mpsc::sync_channel(1);
+        let peer = std::thread::Builder::new().spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            let _ = socket.read(&mut [0; 4_096]).unwrap();
+            socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n").unwrap();
+            going.recv_timeout(Duration::from_secs(60)).unwrap();
+            socket.write_all(b"late").unwrap();
+        });
+        let request = Request::post(url).body(PeerBody::default()).unwrap();
+        let caller = Builder::new_current_thread().enable_all().build().unwrap();
+        let answer = caller.block_on(carrier.send(Purpose::Heartbeat, request)).unwrap();
+        drop(caller);
+        go.send(()).unwrap();
+        let body = home.block_on(http_body_util::BodyExt::collect(answer.into_body())).unwrap();
+        assert_eq!(body.to_bytes(), "late");
+        peer.unwrap().join().unwrap();
     }
 }

@@ -302,8 +302,8 @@ mod tests {
         assert!(obstacle(&[five], &[Abstains, Abstains, led, led]).is_some());
     }
 
-    #[test]
-    fn only_a_caller_of_the_cluster_that_knows_the_secret_is_asked_for_the_members() {
+    #[tokio::test]
+    async fn only_a_caller_of_the_cluster_that_knows_the_secret_is_asked_for_the_members() {
         let dir = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDir::open(dir.path(), 1).unwrap());
         data.found(ClusterId(7)).unwrap();
