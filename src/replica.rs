@@ -222,8 +222,15 @@ pub async fn start_replica(
         scans: Scans::default(),
     };
     let service = Service::start(node, gate, signed_tokens);
-    let inbound =
-        Inbound::new(raft.clone(), data, suffrage, store.clone(), transport, demands_secret, runtime);
+    let inbound = Inbound::new(
+        raft.clone(),
+        data,
+        suffrage,
+        (log.clone(), store.clone()),
+        transport,
+        demands_secret,
+        runtime,
+    );
     let (consensus, members) = (Arc::clone(&service.consensus), Arc::clone(&service.members));
     let integrity = Arc::clone(&service.upkeep.integrity);
     Ok(Replica { service, consensus, members, integrity, raft, log, store, inbound, inflight })

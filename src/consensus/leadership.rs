@@ -100,7 +100,7 @@ impl Leadership {
             async move {
                 let begun = Instant::now();
                 let answer =
-                    transport.call(Purpose::Heartbeat, voter, &addr, "/append", body, deadline).await;
+                    transport.call(Purpose::Confirmation, voter, &addr, "/append", body, deadline).await;
                 let answer = answer
                     .map(|answer| AppendEntriesResponse::<TypeConfig>::decode(transport.encoding(), answer));
                 pace.lock().note(voter, matches!(answer, Ok(Ok(_))).then(|| begun.elapsed()));

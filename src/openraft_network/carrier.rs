@@ -62,6 +62,7 @@ mod real {
     pub struct Carrier {
         append: Client<Dialer, PeerBody>,
         heartbeat: Client<Dialer, PeerBody>,
+        confirmation: Client<Dialer, PeerBody>,
         snapshot: Client<Dialer, PeerBody>,
         forward: Client<Dialer, PeerBody>,
     }
@@ -80,7 +81,13 @@ mod real {
         /// Outside of a runtime.
         pub fn new(connector: &Connector) -> Self {
             let client = || new_client(connector.clone());
-            Self { append: client(), heartbeat: client(), snapshot: client(), forward: client() }
+            Self {
+                append: client(),
+                heartbeat: client(),
+                confirmation: client(),
+                snapshot: client(),
+                forward: client(),
+            }
         }
 
         /// Sends a request and returns once the head of the answer is here.
@@ -92,6 +99,7 @@ mod real {
             let client = match purpose {
                 Purpose::Append => &self.append,
                 Purpose::Heartbeat => &self.heartbeat,
+                Purpose::Confirmation => &self.confirmation,
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };

@@ -14,8 +14,8 @@ use futures_util::stream::poll_fn;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,8 +27,8 @@ use super::suffrage::Suffrage;
 use super::traffic::Exchange;
 use super::transport::Transport;
 use super::wire::{Encoding, FrameDecoder, Message, WireError, encode_frame};
-use crate::store::StateMachineStore;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
+use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
 use crate::{NodeId, Raft, TypeConfig, Vote};
 
@@ -183,6 +183,7 @@ struct Inner {
     raft: Raft,
     data: Arc<DataDir>,
     suffrage: Suffrage,
+    log: RocksLogStore,
     store: StateMachineStore,
     /// Only counts here what passes.
     transport: Transport,
@@ -200,13 +201,13 @@ impl Inbound {
         raft: Raft,
         data: Arc<DataDir>,
         suffrage: Suffrage,
-        store: StateMachineStore,
+        (log, store): (RocksLogStore, StateMachineStore),
         transport: Transport,
         demands_secret: bool,
         runtime: Handle,
     ) -> Self {
         let closed = watch::Sender::new(false);
-        let inner = Inner { raft, data, suffrage, store, transport, demands_secret, runtime, closed };
+        let inner = Inner { raft, data, suffrage, log, store, transport, demands_secret, runtime, closed };
         Self { inner: Arc::new(inner) }
     }
 
@@ -309,6 +310,24 @@ impl Inbound {
         check_append(&request)?;
         self.inner.suffrage.may_follow(&request.vote)?;
         Ok(self.inner.raft.append_entries(request).await.map_err(stopped)?.encode(encoding))
+    }
+
+    /// `/append` with a message that only asks whether this node still follows its sender.
+    ///
+    /// The vote on disk answers that, without waking Raft: a node tells of no vote before it is there (I2).
+    /// Any other vote than the sender's is left to Raft, which may have to take that one.
+    ///
+    /// # Errors
+    /// As [`Self::append`].
+    pub async fn confirm(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
+        self.take_part(sender)?;
+        let request = AppendEntriesRequest::<TypeConfig>::decode(encoding, body.clone())?;
+        let only_asks = request.prev_log_id.is_none() && request.entries.is_empty();
+        if only_asks && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
+            self.inner.suffrage.may_follow(&request.vote)?;
+            return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
+        }
+        self.append(sender, encoding, body).await
     }
 
     /// `/append` with a stream of messages: the stream of answers.

@@ -23,7 +23,9 @@ use super::carrier::{Carrier, Lost};
 use super::contacts::Contacts;
 use super::members_key;
 use super::traffic::{Exchange, PeerFigures, Traffic};
-use super::wire::{Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES};
+use super::wire::{
+    Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES,
+};
 use crate::NodeId;
 use crate::command::PASS_LEVEL;
 use crate::store::StateMachineStore;
@@ -54,6 +56,8 @@ pub enum Purpose {
     Append,
     /// Heartbeats, votes and leader transfer: small and urgent.
     Heartbeat,
+    /// The leader's question whether it still leads, which reads wait for.
+    Confirmation,
     /// Snapshots.
     Snapshot,
     /// Forwarded client calls.
@@ -369,6 +373,9 @@ impl Transport {
         if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
             request = request.header(HEADER_ADDR, own);
         }
+        if purpose == Purpose::Confirmation {
+            request = request.header(HEADER_CONFIRM, "1");
+        }
         // The node that is greeted is not known yet, and is shown no key.
         if path != GREETING
             && let Some(authorization) = self.authorization(target)
@@ -468,7 +475,7 @@ impl Transport {
                 })?;
             let body = body.to_bytes();
             counted.received(body.len());
-            if purpose == Purpose::Heartbeat {
+            if matches!(purpose, Purpose::Heartbeat | Purpose::Confirmation) {
                 counted.round_trips().observe(begun.elapsed());
             }
             Ok(body)

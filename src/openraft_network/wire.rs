@@ -46,6 +46,8 @@ pub const HEADER_FROM: &str = "x-kvorum-from";
 pub const HEADER_TO: &str = "x-kvorum-to";
 /// Header of appends: the address at which peers reach the sender.
 pub const HEADER_ADDR: &str = "x-kvorum-addr";
+/// Header of an append that only asks whether the receiver still follows the sender.
+pub const HEADER_CONFIRM: &str = "x-kvorum-confirm";
 
 /// How messages to peers are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,12 +6,17 @@ mod settings;
 
 use std::time::Duration;
 
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
 use crate::command::{Alarm, AlarmKind, CARD_LEVEL, Command, Write};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest};
+use crate::openraft_network::inbound::Headers;
+use crate::openraft_network::wire::Message as _;
 use crate::service::Consistency;
+use crate::{TypeConfig, Vote};
 
 fn alone() -> Node {
     Node::start_alone(NOWHERE, |_| {})
@@ -34,6 +39,33 @@ fn a_caller_that_waits_for_a_leader_is_told_that_raft_has_stopped() {
         Err(Error::Unavailable { reason, .. }) => assert_eq!(reason, "the node is stopping"),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn a_leader_is_confirmed_by_the_vote_on_disk_and_an_earlier_one_is_not() {
+    let node = alone();
+    let Replica { inbound, log, raft, .. } = &node.replica;
+    let sender = inbound.admit(Headers::default()).unwrap();
+    let confirm = |vote| {
+        let asking = AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let answer = node.run(inbound.confirm(sender, Encoding::Binary, asking.encode(Encoding::Binary)));
+        answer
+            .ok()
+            .map(|answer| AppendEntriesResponse::<TypeConfig>::decode(Encoding::Binary, answer).unwrap())
+    };
+    let (earlier, later) = (Vote::new_committed(7, 2), Vote::new_committed(8, 3));
+    raft.runtime_config().elect(false);
+    assert_eq!(confirm(earlier), Some(AppendEntriesResponse::Success));
+    assert_eq!((confirm(later), log.vote()), (Some(AppendEntriesResponse::Success), Some(later)));
+    assert_eq!(confirm(earlier), Some(AppendEntriesResponse::HigherVote(later)));
+    node.run(raft.shutdown()).unwrap();
+    assert_eq!(confirm(later), Some(AppendEntriesResponse::Success), "Raft is not asked");
+    assert_eq!(confirm(earlier), None);
 }
 
 #[test]

@@ -25,8 +25,8 @@ use crate::openraft_network::inbound::{Headers, Refusal, Sender};
 use crate::openraft_network::traffic::Exchange;
 use crate::openraft_network::transport::{GREETING, JOIN};
 use crate::openraft_network::wire::{
-    BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_FROM, HEADER_TO, JSON, JSON_STREAM,
-    MAX_FRAME_BYTES,
+    BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_TO, JSON,
+    JSON_STREAM, MAX_FRAME_BYTES,
 };
 
 /// The paths that peers call.
@@ -127,6 +127,9 @@ impl Service {
         }
         let body = read(inbound, &mut call, MAX_FRAME_BYTES).await?;
         let answer = match path {
+            "/append" if call.header(HEADER_CONFIRM).is_some() => {
+                inbound.confirm(sender, encoding, body).await?
+            }
             "/append" => inbound.append(sender, encoding, body).await?,
             "/vote" => inbound.vote(sender, encoding, body).await?,
             "/pre-vote" => inbound.pre_vote(sender, encoding, body).await?,

@@ -167,6 +167,11 @@ impl RocksLogStore {
         self.shared.tail.lock().last
     }
 
+    /// The vote on disk. No later one has been told to anybody.
+    pub fn vote(&self) -> Option<Vote> {
+        self.shared.tail.lock().vote
+    }
+
     /// The last entry that was purged, if any was.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.tail.lock().purged
