@@ -6,12 +6,17 @@
 //! each way and no HTTP head. A peer that stops answering while appends are
 //! outstanding ends the exchange with an error after [`STALL`], after which
 //! Openraft backs off and starts a new one.
+//!
+//! Each commit is told by an append without entries, which would double the writes to sockets and the
+//! wake-ups on both sides. So it leaves after the leader's ready tasks have run, together with the next
+//! entries if these come of it, and its answer travels with the next answer.
 
-use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{io, mem};
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
@@ -22,15 +27,22 @@ use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 
 use super::traffic::Exchange;
 use super::transport::{AnswerBody, CallError, PeerBody, Purpose, Transport};
-use super::wire::{FrameDecoder, encode_frame};
+use super::wire::{Encoding, FrameDecoder, encode_frame};
 use crate::{LogId, NodeId, TypeConfig};
 
 /// How long a peer may leave appends unanswered. Well above a slow disk's
 /// hiccup, since giving up means sending again.
 pub const STALL: Duration = Duration::from_secs(2);
+
+/// How long an answer that says nothing new waits for the next one. Far below [`STALL`].
+const HELD_ANSWER: Duration = Duration::from_millis(50);
+/// Most bytes of such answers that wait (I10).
+const MAX_HELD_BYTES: usize = 4 << 10;
 
 /// How often a peer may refuse the same position in a row before that is no coincidence.
 const MAX_EQUAL_CONFLICTS: u32 = 3;
@@ -69,6 +81,12 @@ where
     let source = Arc::new(Source { requests: Mutex::new(Some(requests.boxed())), waker: AtomicWaker::new() });
     let end = End(Arc::clone(&source));
     let requests = stream::poll_fn(move |context| source.poll_next(context));
+    let requests = requests.then(|request: AppendEntriesRequest<TypeConfig>| async move {
+        if request.entries.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        request
+    });
     let frames = stream::iter([first]).chain(requests).map(move |request| {
         counter.fetch_add(1, Ordering::Relaxed);
         let frame = encode_frame(&request, encoding);
@@ -94,6 +112,38 @@ where
         _end: end,
     };
     Ok(stream::unfold(answers, Answers::next).boxed())
+}
+
+/// The follower's end: hands `results` to `answers` as frames, until either ends.
+pub(super) async fn send_answers(
+    results: impl Stream<Item = StreamAppendResult<TypeConfig>>,
+    encoding: Encoding,
+    answers: &mpsc::Sender<Bytes>,
+) {
+    let mut results = pin!(results);
+    let (mut told, mut held, mut due) = (None, Vec::new(), Instant::now());
+    let mut has_ended = false;
+    while !has_ended {
+        let next =
+            if held.is_empty() { Ok(results.next().await) } else { timeout_at(due, results.next()).await };
+        match next {
+            Ok(Some(result)) => {
+                if held.is_empty() {
+                    due = Instant::now() + HELD_ANSWER;
+                }
+                held.extend_from_slice(&encode_frame(&result, encoding));
+                let is_news = !result.is_ok_and(|matched| told.replace(matched) == Some(matched));
+                if !is_news && held.len() < MAX_HELD_BYTES {
+                    continue;
+                }
+            }
+            Ok(None) => has_ended = true,
+            Err(_) => {}
+        }
+        if !held.is_empty() && answers.send(mem::take(&mut held).into()).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Openraft's requests on their way into the body of one exchange.
@@ -248,7 +298,6 @@ pub fn to_rpc_error(error: &CallError) -> RPCError<TypeConfig> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::Encoding;
     use openraft::vote::RaftLeaderId as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
@@ -322,6 +371,25 @@ mod tests {
         assert!(answer_of(100).await.is_ok());
         let error = answer_of(99).await.unwrap_err();
         assert!(matches!(error, RPCError::Network(_)), "{error}");
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_says_nothing_new_goes_with_the_next_one_or_after_a_while() {
+        let at = |index| LogId::new(LeaderId::new(1, 1), index);
+        let (matched, conflict) = (|index| Ok(Some(at(index))), Err(StreamAppendError::Conflict(at(2))));
+        let results = [matched(1), matched(1), matched(2), matched(2), conflict, matched(2)];
+        let frames = |results: &[StreamAppendResult<TypeConfig>]| {
+            results.iter().flat_map(|result| encode_frame(result, Encoding::Binary)).collect::<Bytes>()
+        };
+        let expected = [&results[..1], &results[1..3], &results[3..5], &results[5..]].map(frames);
+        for goes_on in [true, false] {
+            let (answers, mut pieces) = mpsc::channel(8);
+            let results = stream::iter(results.clone()).chain(stream::pending().take(goes_on.into()));
+            tokio::spawn(async move { send_answers(results, Encoding::Binary, &answers).await });
+            for expected in &expected {
+                assert_eq!(pieces.recv().await.as_ref(), Some(expected));
+            }
+        }
     }
 
     #[test]

@@ -9,24 +9,24 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream::poll_fn;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::append_stream::send_answers;
 use super::members_key;
 use super::plausible::{Implausible, check_append, check_snapshot, check_transfer, check_vote};
 use super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::suffrage::Suffrage;
 use super::traffic::Exchange;
 use super::transport::Transport;
-use super::wire::{Encoding, FrameDecoder, Message, WireError, encode_frame};
+use super::wire::{Encoding, FrameDecoder, Message, WireError};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
@@ -350,19 +350,12 @@ impl Inbound {
         self.inner.runtime.spawn(async move {
             let mut decoder = FrameDecoder::new(encoding);
             let requests = poll_fn(move |context| this.next_request(&mut decoder, &mut pieces, context));
-            let mut results = std::pin::pin!(raft.stream_append(requests));
-            loop {
-                // Without an answer the leader sees the exchange end and starts anew.
-                let answer: StreamAppendResult<TypeConfig> = tokio::select! {
-                    result = results.next() => match result {
-                        Some(Ok(answer)) => answer,
-                        Some(Err(_)) | None => break,
-                    },
-                    _ = closed.wait_for(|closed| *closed) => return,
-                };
-                if answers.send(encode_frame(&answer, encoding)).await.is_err() {
-                    break;
-                }
+            let results = raft.stream_append(requests);
+            // Without an answer the leader sees the exchange end and starts anew.
+            let results = tokio_stream::StreamExt::map_while(results, Result::ok);
+            tokio::select! {
+                () = send_answers(results, encoding, &answers) => {}
+                _ = closed.wait_for(|closed| *closed) => return,
             }
             transport.contacts().note_hangup();
         });
