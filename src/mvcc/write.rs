@@ -26,7 +26,7 @@ use crate::error::StorageError;
 use crate::keyspace::KeyRange;
 
 /// Most room that a batch is given before anything is in it.
-const MAX_EXPECTED_BYTES: usize = 256 << 10;
+const MAX_EXPECTED_BYTES: usize = 4 << 20;
 /// Most bytes of replaced values that a batch keeps for those who follow its changes.
 const MAX_FOLLOWED_BYTES: usize = 16 << 20;
 
@@ -582,7 +582,8 @@ impl<'a> WriteSession<'a> {
         }
         self.add_in_order();
         self.batch.put(self.families.meta, HEAD_CELL, &self.head.encode());
-        let expected = self.batch.size_in_bytes().min(MAX_EXPECTED_BYTES);
+        // Room that stays empty costs nothing, and a batch that outgrows its room is copied.
+        let expected = (2 * self.batch.size_in_bytes()).min(MAX_EXPECTED_BYTES);
         self.shared.batch_bytes.store(expected, Ordering::Relaxed);
         self.shared.newest.note(self.records);
         self.shared.counts.note(self.head.revision, &self.created);

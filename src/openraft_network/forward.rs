@@ -70,7 +70,10 @@ impl ForwardRequest {
     pub fn encode(&self) -> Bytes {
         let mut out = vec![WIRE_VERSION];
         match self {
-            Self::Write(proposals) => out.tag(1).list(proposals),
+            Self::Write(proposals) => {
+                out.reserve(8 + proposals.iter().map(|it| 4 + it.as_bytes().len()).sum::<usize>());
+                out.tag(1).list(proposals)
+            }
             Self::ReadIndex => out.tag(2),
             Self::Committed => out.tag(3),
         };

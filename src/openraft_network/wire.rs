@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::config::MOST_REQUEST_BYTES;
-use crate::store::log_codec::{read_entry, read_log_id, read_stored_membership, read_vote};
+use crate::store::log_codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Version of every binary peer message.
@@ -70,6 +70,9 @@ impl Encoding {
     }
 }
 
+/// Bytes that a message without entries fits in.
+const SMALL_BYTES: usize = 96;
+
 /// A message that could not be understood.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
@@ -91,11 +94,17 @@ pub trait Message: Sized + Serialize + DeserializeOwned {
     /// Reads what [`Self::put`] wrote.
     fn read(r: &mut Reader) -> Result<Self, DecodeError>;
 
+    /// About the bytes of the binary form: a buffer that has to grow copies all that it holds.
+    fn size_hint(&self) -> usize {
+        SMALL_BYTES
+    }
+
     /// The whole message in `encoding`.
     fn encode(&self, encoding: Encoding) -> Bytes {
         match encoding {
             Encoding::Binary => {
-                let mut out = vec![WIRE_VERSION];
+                let mut out = Vec::with_capacity(self.size_hint());
+                out.push(WIRE_VERSION);
                 self.put(&mut out);
                 out.into()
             }
@@ -145,6 +154,10 @@ impl Message for VoteResponse<TypeConfig> {
 impl Message for AppendEntriesRequest<TypeConfig> {
     fn put(&self, out: &mut Vec<u8>) {
         out.field(&self.vote).field(&self.prev_log_id).field(&self.leader_commit).list(&self.entries);
+    }
+
+    fn size_hint(&self) -> usize {
+        SMALL_BYTES + self.entries.iter().map(entry_size).sum::<usize>()
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
@@ -324,7 +337,8 @@ const LARGE_BYTES: usize = 10 << 20;
 /// Encodes a message as one frame of a stream: a length and the message, or one
 /// line of JSON.
 pub fn encode_frame<M: Message>(message: &M, encoding: Encoding) -> Bytes {
-    let mut frame = vec![AMONG_LINES, 0, 0, 0, 0, WIRE_VERSION];
+    let mut frame = Vec::with_capacity(message.size_hint());
+    frame.extend([AMONG_LINES, 0, 0, 0, 0, WIRE_VERSION]);
     message.put(&mut frame);
     if encoding == Encoding::Json && frame.len() < LARGE_BYTES {
         let mut line = serde_json::to_vec(message).expect("peer messages have a JSON form");

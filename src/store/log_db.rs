@@ -452,6 +452,11 @@ impl LogDb {
 }
 
 impl LogBatch {
+    /// An empty batch with room for entries of `bytes`, and the facts beside them.
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Self { writes: WriteBatch::with_capacity_bytes(bytes + 256), scratch: Vec::new() }
+    }
+
     /// Adds an entry and returns how many bytes it takes.
     pub(super) fn append(&mut self, db: &LogDb, entry: &Entry) -> usize {
         // RocksDB wants the value in one piece: one copy, into reused memory.

@@ -288,7 +288,7 @@ impl<P: Probe> Writer<P> {
         let end = requests.last().map(|request| (request.seq, request.last));
         let committed = requests.last().and_then(|request| request.committed);
         let mut outcome = Outcome::default();
-        let mut batch = LogBatch::default();
+        let mut batch = LogBatch::with_capacity(requests.iter().map(|request| request.op.bytes()).sum());
         let filled = self.shared.with_db(|db| {
             for request in requests {
                 Self::add(db, &mut batch, &mut outcome, request.op);
