@@ -331,17 +331,17 @@ options! {
     #[arg(env = "KVORUM_SNAPSHOT_RATE_BYTES_PER_SECOND", value_name = "BYTES", help_heading = RAFT)]
     snapshot_rate_bytes_per_second: ByteSize = Some(ByteSize(32 << 20));
 
-    /// Memory for the newest log entries, which replication and apply read (default 64MiB)
+    /// Memory for the newest log entries, which replication and apply read (default 8MiB)
     #[arg(env = "KVORUM_LOG_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    log_cache_bytes: ByteSize = Some(ByteSize(64 << 20));
+    log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
-    /// Memory for blocks of the state that were read, a quarter of it for records that were written lately (default 256MiB)
+    /// Memory for blocks of the state that were read, a quarter of it for records that were written lately (default 128MiB)
     #[arg(env = "KVORUM_BLOCK_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    block_cache_bytes: ByteSize = Some(ByteSize(256 << 20));
+    block_cache_bytes: ByteSize = Some(ByteSize(128 << 20));
 
-    /// Memory for writes to the state that are not yet in its files (default 64MiB)
+    /// Memory for writes to the state that are not yet in its files (default 32MiB)
     #[arg(env = "KVORUM_WRITE_BUFFER_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    write_buffer_bytes: ByteSize = Some(ByteSize(64 << 20));
+    write_buffer_bytes: ByteSize = Some(ByteSize(32 << 20));
 
     /// Free space that is kept on the disk of the data folder, an eighth of the disk at most; below it the cluster refuses what adds data (default 2GiB)
     #[arg(env = "KVORUM_DISK_RESERVE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]

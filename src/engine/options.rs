@@ -21,6 +21,8 @@ const ZLIB_WINDOW_BITS: i32 = -14;
 
 /// Asks for a CRC-32C of each file; the crate has no other way to say so.
 const CHECKSUMS: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
+/// Has the cache forget the blocks of files that are gone. It would fill up with them, however small the store.
+const UNCACHE: &str = "uncache_aggressiveness=300";
 
 /// Options of a database that notes the checksum of each file that it writes, for
 /// [`check_files`](super::check_files).
@@ -51,7 +53,7 @@ impl EngineOptions {
 
 impl Default for EngineOptions {
     fn default() -> Self {
-        Self::of(256 * MIB, 64 * MIB)
+        Self::of(128 * MIB, 32 * MIB)
     }
 }
 
@@ -145,13 +147,19 @@ impl Tuning {
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         table.set_optimize_filters_for_memory(true);
 
-        let mut options = Options::default();
+        let mut options =
+            Options::default().get_options_from_string(UNCACHE).expect("RocksDB knows its own option");
         options.set_disable_auto_compactions(!self.merges);
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
+        // Each flush adds a small file to every family, and each merge of them rewrites the level below.
+        options.set_level_zero_file_num_compaction_trigger(8);
         options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_max_bytes_for_level_base(4 * self.write_buffer_bytes as u64);
-        options.set_target_file_size_base(self.write_buffer_bytes as u64);
+        options.set_max_bytes_for_level_base(8 * self.write_buffer_bytes as u64);
+        // A merge rewrites each file that it touches, so files are small in the first two levels. Below
+        // these they grow by the level, or a large store would have more than can be kept open.
+        options.set_target_file_size_base(self.write_buffer_bytes as u64 / 2);
+        options.set_target_file_size_multiplier(4);
         // Data that was just flushed is rewritten soon: compressing it would cost more
         // than it saves.
         options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);

@@ -506,14 +506,17 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     // audit has made sure before that the damage is at the end.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // Overwriting an old file in place spares the file system the journal commit
-    // that growing one costs at every sync.
-    options.set_recycle_log_file_num(2);
+    // that growing one costs at every sync. Files become free five at a time, when
+    // the meta family is flushed, and all of them are kept.
+    options.set_recycle_log_file_num(6);
     options.set_manifest_preallocation_size(64 * 1024);
     options.set_wal_compression_type(DBCompressionType::None);
     // The rarely flushed meta family would otherwise keep every old file alive.
     options.set_max_total_wal_size(4 * write_buffer_bytes as u64);
     options.set_allow_concurrent_memtable_write(false);
-    options.set_max_background_jobs(2);
+    // A quarter of the jobs flush, on threads that all databases of the process share.
+    // With two, the log does not wait for a flush of the state.
+    options.set_max_background_jobs(8);
     options.set_bytes_per_sync(MIB as u64);
     options.set_max_open_files(Shares::now().log as i32);
     options.set_max_log_file_size(8 * MIB);
@@ -527,7 +530,7 @@ fn database_options(write_buffer_bytes: usize) -> Options {
 fn logs_options(write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.set_write_buffer_size(write_buffer_bytes);
-    options.set_max_write_buffer_number(2);
+    options.set_max_write_buffer_number(3);
     options.set_compression_type(DBCompressionType::Lz4);
     // Files hold ascending runs that do not overlap, so going from level 0 to
     // level 1 moves them without rewriting. They must get there soon, since only

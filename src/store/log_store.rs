@@ -92,7 +92,7 @@ pub struct LogOptions {
     pub read_bytes: usize,
     /// Bytes of entries that may wait to be written before appends wait too.
     pub queue_bytes: usize,
-    /// Bytes that the database collects before it writes a file; it holds two such
+    /// Bytes that the database collects before it writes a file; it holds up to three such
     /// buffers, and up to four times as much in its write-ahead log.
     pub write_buffer_bytes: usize,
 }
@@ -100,12 +100,7 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
-        Self {
-            cache_bytes: 64 * MIB,
-            read_bytes: 2 * MIB,
-            queue_bytes: 64 * MIB,
-            write_buffer_bytes: 32 * MIB,
-        }
+        Self { cache_bytes: 8 * MIB, read_bytes: 2 * MIB, queue_bytes: 64 * MIB, write_buffer_bytes: 8 * MIB }
     }
 }
 

@@ -69,6 +69,7 @@ deaf! {
         set_level_compaction_dynamic_level_bytes(bool);
         set_max_bytes_for_level_base(u64);
         set_target_file_size_base(u64);
+        set_target_file_size_multiplier(i32);
         set_compression_per_level(&[DBCompressionType]);
         set_memtable_whole_key_filtering(bool);
         set_memtable_prefix_bloom_ratio(f64);
