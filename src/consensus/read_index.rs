@@ -97,7 +97,7 @@ impl ReadIndex {
     }
 
     /// The index that a read which begins now must have applied.
-    pub(super) async fn get(&self) -> Confirmation {
+    pub(crate) async fn get(&self) -> Confirmation {
         let view = self.inner.view.borrow().leader_addr();
         match view {
             Some((leader, _)) if leader == self.inner.transport.node_id() => self.get_as_leader().await,

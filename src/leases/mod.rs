@@ -3,6 +3,9 @@
 //! A lease is part of the replicated state, so a change of the leader forgets nothing. No lease ends early:
 //! `clock` has the arithmetic, `lessor` proposes what it says, and a renewal that the log holds before
 //! the end of its lease wins.
+//!
+//! Lease time moves in ticks, so a second renewal within one tick changes nothing. It is confirmed like a
+//! read instead, and costs no sync: clients of etcd send one right after each grant.
 
 pub(crate) mod renewals;
 
@@ -10,11 +13,15 @@ mod clock;
 mod lessor;
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::timeout_at;
 
 use self::lessor::Leader;
-use self::renewals::{Renew, Renewals, Renewed};
+use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
+use crate::deadline::Deadline;
 use crate::edge::refusals::Refusals;
 use crate::error::Error;
 use crate::local::LocalNode;
@@ -23,12 +30,15 @@ use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::LeaseTable;
 
+/// How long a renewal waits to be confirmed, before it goes through the log after all.
+const CONFIRMATION: Duration = Duration::from_millis(100);
+
 /// This node's part in keeping leases.
 pub(crate) struct Leases {
     node: Arc<LocalNode>,
     consensus: Arc<Consensus>,
     /// Keep-alives on their way into the log.
-    pub(crate) renewals: Renewals,
+    renewals: Renewals,
     /// Leases that were renewed through this node.
     pub(crate) renewed: Counter,
     /// Leases that this node ended as the leader.
@@ -55,6 +65,40 @@ impl Leases {
             node.store.leases().work(),
         ));
         leases
+    }
+
+    /// Renews the lease `id`.
+    ///
+    /// # Errors
+    /// When too many renewals wait, or no leader carries it out in time.
+    pub(crate) async fn renew(&self, id: i64) -> Result<LeaseRenewed, Error> {
+        match self.confirm_fresh(&[id]).await.and_then(|mut renewed| renewed.pop()) {
+            Some(renewed) => Ok(renewed),
+            None => self.renewals.renew(id).await,
+        }
+    }
+
+    /// Renews the leases `ids`, and answers for each in its order. Waits where [`Self::renew`] finds too many.
+    pub(crate) async fn renew_all(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
+        match self.confirm_fresh(ids).await {
+            Some(renewed) => renewed.into_iter().map(Ok).collect(),
+            None => self.renewals.renew_all(ids).await,
+        }
+    }
+
+    /// The answers to renewals of `ids`, if none of them would change anything in the newest state.
+    async fn confirm_fresh(&self, ids: &[i64]) -> Option<Vec<LeaseRenewed>> {
+        let fresh = |id: &i64| self.node.store.leases().fresh(*id);
+        if ids.is_empty() || !ids.iter().all(|id| fresh(id).is_some()) {
+            return None;
+        }
+        let deadline = Deadline::after(CONFIRMATION);
+        let index = timeout_at(deadline.at, self.consensus.read_index.get()).await.ok()?.ok()?;
+        self.consensus.wait_applied(index, deadline).await.ok()?;
+        // Before the leases: they lived at this revision.
+        let revision = self.node.revision();
+        let renewed = ids.iter().map(|id| Some(LeaseRenewed { revision, ttl: fresh(id)? }));
+        renewed.collect::<Option<Vec<_>>>().inspect(|renewed| self.renewed.add(renewed.len()))
     }
 }
 

@@ -69,6 +69,25 @@ fn a_leader_is_confirmed_by_the_vote_on_disk_and_an_earlier_one_is_not() {
 }
 
 #[test]
+fn a_renewal_goes_through_the_log_only_if_it_changes_something() {
+    let node = alone();
+    let (caller, Replica { log, store, .. }) = (node.anyone(), &node.replica);
+    let id = node.run(caller.lease_grant(0, 600)).unwrap().id;
+    let renew = || node.run(caller.lease_keep_alive(id)).unwrap().ttl;
+    // A tick may come between any two steps.
+    eventually(|| {
+        let end = log.end();
+        renew() == 600 && log.end() == end
+    });
+    let (expiry, clock) = (store.leases().get(id).unwrap().expires_at, store.leases().clock());
+    eventually(|| store.leases().clock() > clock);
+    assert_eq!(renew(), 600);
+    assert!(store.leases().get(id).unwrap().expires_at > expiry);
+    node.run(caller.lease_revoke(id)).unwrap();
+    assert_eq!(renew(), 0);
+}
+
+#[test]
 fn a_leader_that_restarts_leads_in_a_new_term() {
     let folder = tempfile::tempdir().unwrap();
     let kept = |config: &mut Config| config.data_dir = folder.path().join("data");

@@ -27,6 +27,13 @@ const RUNS_ON: Duration = Duration::from_secs(2);
 /// Leases that are read at once when the mirror is filled.
 const LOAD_PAGE: usize = 4_096;
 
+/// The time from which a lease of `ttl` seconds may be ended, if it is granted or renewed at `clock`. It is
+/// part of what the log means.
+pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
+    let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
+    clock.saturating_add(ttl_ms).saturating_add(SLACK_MS)
+}
+
 /// The mirror; all its methods take a lock for a short time.
 #[derive(Debug)]
 pub struct LeaseTable {
@@ -151,6 +158,14 @@ impl LeaseTable {
         let running = inner.clock.saturating_add(millis(since_seen));
         let left = lease.expires_at.saturating_sub(SLACK_MS).saturating_sub(running);
         Some((lease, i64::try_from(left / 1_000).unwrap_or(i64::MAX)))
+    }
+
+    /// The time to live of the lease `id`, in seconds, if renewing it would change nothing: it lives, and was
+    /// granted or renewed since the clock last moved.
+    pub fn fresh(&self, id: i64) -> Option<i64> {
+        let inner = self.inner.read();
+        let lease = inner.get(id).filter(|lease| !lease.ending)?;
+        (lease.expires_at >= expiry(inner.clock, lease.ttl)).then_some(lease.ttl)
     }
 
     /// Ids of living leases that may be ended when the clock is at `clock`, the

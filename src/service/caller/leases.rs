@@ -149,7 +149,7 @@ impl Caller {
     /// again until time was up.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseRenewed, Error> {
         self.begin(Request::Renew(&[id])).await?;
-        self.service.leases.renewals.renew(id).await
+        self.service.leases.renew(id).await
     }
 
     /// Starts the time to live of each of `ids` anew, and answers for each in its order.
@@ -157,8 +157,8 @@ impl Caller {
     /// Waits where [`Self::lease_keep_alive`] finds too many that wait; its other errors are the
     /// same. The first lease that is not allowed is refused with all that follow it.
     pub async fn lease_keep_all_alive(&self, ids: &[i64]) -> Vec<Result<LeaseRenewed, Error>> {
-        let renewals = &self.service.leases.renewals;
-        let Err(error) = self.begin(Request::Renew(ids)).await else { return renewals.renew_all(ids).await };
+        let leases = &self.service.leases;
+        let Err(error) = self.begin(Request::Renew(ids)).await else { return leases.renew_all(ids).await };
         let mut allowed = Vec::new();
         if matches!(error, Error::Access(AccessRefusal::Denied)) {
             for id in ids {
@@ -168,7 +168,7 @@ impl Caller {
                 allowed.push(*id);
             }
         }
-        let mut renewed = renewals.renew_all(&allowed).await;
+        let mut renewed = leases.renew_all(&allowed).await;
         renewed.resize(ids.len(), Err(error));
         renewed
     }

@@ -3,7 +3,7 @@
 use crate::command::{AlarmKind, OutcomeResult, Rejection};
 use crate::error::StorageError;
 use crate::mvcc::{Lease, WriteSession};
-use crate::store::lease_table::SLACK_MS;
+use crate::store::lease_table::expiry;
 
 // The limits here are part of what the log means: `tests/agreement.rs`.
 
@@ -37,11 +37,6 @@ pub(super) fn grant(
 pub fn granted(id: i64, ttl: i64, clock: u64) -> Lease {
     let ttl = ttl.max(MIN_LEASE_TTL);
     Lease { id, ttl, expires_at: expiry(clock, ttl), ending: false }
-}
-
-pub(super) fn expiry(clock: u64, ttl: i64) -> u64 {
-    let ttl_ms = ttl.unsigned_abs().saturating_mul(1_000);
-    clock.saturating_add(ttl_ms).saturating_add(SLACK_MS)
 }
 
 pub(super) fn revoke(session: &mut WriteSession<'_>, id: i64) -> Result<OutcomeResult, StorageError> {

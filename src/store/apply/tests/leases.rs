@@ -3,8 +3,9 @@
 use super::*;
 use crate::command::{PutOp, Txn};
 use crate::mvcc::{Lease, LeaseChange};
-use crate::store::apply::leases::{MAX_KEYS_REVOKED, MIN_LEASE_TTL, expiry};
+use crate::store::apply::leases::{MAX_KEYS_REVOKED, MIN_LEASE_TTL};
 use crate::store::lease_table::SLACK_MS;
+use crate::store::lease_table::expiry;
 
 fn grant(machine: &Machine, id: i64, ttl: i64) -> OutcomeResult {
     machine.run(&Command::of(Write::LeaseGrant { id, ttl })).result
