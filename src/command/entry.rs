@@ -79,7 +79,7 @@ impl Proposal {
         self.is_small_write().then_some(1)
     }
 
-    /// Whether it looks at single keys alone, as they are now. So it is applied in no time, and does not
+    /// Whether it grants a lease or looks at single keys alone, as they are now. So it is applied in no time, and does not
     /// ask for the state of a revision that may be in the same entry.
     fn is_small_write(&self) -> bool {
         let mut r = Reader::new(self.as_bytes().clone());
@@ -88,7 +88,7 @@ impl Proposal {
         }
         // The tags are those of `decode`.
         match r.u8("write") {
-            Ok(1 | 2) => true,
+            Ok(1 | 2 | 5) => true,
             Ok(3) => Txn::decode_from(&mut r).is_ok_and(|txn| txn.is_of_single_keys()),
             Ok(_) | Err(_) => false,
         }
@@ -159,7 +159,7 @@ mod tests {
             put("c"),
             txn(delete),
             Command::of(Write::LeaseRevoke { id: 1 }).encode(),
-            put("d"),
+            Command::of(Write::LeaseGrant { id: 1, ttl: 2 }).encode(),
             put("e"),
         ];
         let entries = Proposal::sharing_entries(all.to_vec());

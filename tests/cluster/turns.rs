@@ -95,6 +95,26 @@ async fn ended<T>(call: JoinHandle<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_free_lock_and_the_lease_that_is_granted_for_it_can_share_one_log_entry() {
+    let turns = Turns::form().await;
+    let leader = turns.cluster.leader().await;
+    // A tick of the lease clock may come between, or Raft's thread take the grant alone.
+    eventually("a lock takes one entry", async || {
+        let before = turns.cluster.status(leader).await.applied_index;
+        let key = ended(turns.lock(leader, "l", 0)).await.unwrap();
+        let after = turns.cluster.status(leader).await.applied_index;
+        assert_eq!(turns.contenders(leader, "l").await, [key.as_str()]);
+        turns.unlock(leader, &key).await;
+        if after == before.map(|index| index + 1) {
+            Ok(())
+        } else {
+            Err(format!("from {before:?} to {after:?}"))
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_is_handed_on_in_order_when_it_is_given_up_or_its_lease_ends() {
     let turns = Turns::form().await;
     let [a, b, c] = [turns.grant(1, 60).await, turns.grant(2, 60).await, turns.grant(3, 2).await];

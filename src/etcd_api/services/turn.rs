@@ -14,6 +14,7 @@
 //! 3. A call is carried out by a task of its own, which outlives the client's interest: what is
 //!    on its way into the log can't be called back, only taken away afterwards.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +27,7 @@ use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::etcd_api::refusals::refused_by;
 use crate::etcd_api::waiting::Waiting;
-use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
+use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
 use crate::service::{Caller, Consistency, NotWatched};
 use crate::watch::{WatchMessage, WatchRequest};
 
@@ -147,20 +148,35 @@ struct QueuePosition {
     created: i64,
     /// The revision at which this call wrote it.
     written: i64,
-    /// True if there was none before this one.
-    is_first: bool,
     lost: &'static str,
 }
 
 impl QueuePosition {
     async fn take(caller: &Caller, contender: Contender) -> Result<Self, Error> {
         let Contender { name, lease, value, lost } = contender;
+        // A caller who may not see the others gets no place among them.
+        caller.may_write(&Txn::of(Op::Range(first(&name)))).await?;
         if lease != 0 {
             return Self::write(caller, name, lease, false, value, lost).await;
         }
-        // One too many ends by itself, as nobody renews it.
-        let lease = until_known(|| caller.lease_grant(0, LENT_TTL)).await?.id;
-        let taken = Self::write(caller, name, lease, true, value, lost).await;
+        // The grant goes first and the key right behind it, mostly in the same log entry.
+        let lease = caller.draw_lease_id()?;
+        let write = || Self::write(caller, name.clone(), lease, true, value.clone(), lost);
+        let is_in_doubt = AtomicBool::new(false);
+        let grant = || async {
+            let granted = caller.lease_grant(lease, LENT_TTL).await;
+            is_in_doubt.fetch_or(matches!(granted, Err(Error::Unknown { .. })), Ordering::Relaxed);
+            granted
+        };
+        let taken = match tokio::join!(biased; until_known(grant), write()) {
+            (_, Ok(place)) => Ok(place),
+            // A lease that exists is that of an earlier attempt.
+            (Ok(_) | Err(Error::LeaseExists { .. }), Err(Error::LeaseNotFound { .. })) => write().await,
+            (Ok(_) | Err(Error::LeaseExists { .. }), Err(error)) => Err(error),
+            (Err(error), Err(_)) if is_in_doubt.load(Ordering::Relaxed) => Err(error),
+            // There is no lease, and so no key.
+            (Err(error), Err(_)) => return Err(error),
+        };
         if taken.is_err() {
             // The key can't outlive its lease, in case it was written.
             let _ = caller.lease_revoke(lease).await;
@@ -178,33 +194,25 @@ impl QueuePosition {
     ) -> Result<Self, Error> {
         let key = key(&name, lease);
         let put = PutOp { key: key.clone(), value: Some(value), lease: Some(lease), want_previous: true };
-        let success = vec![Op::Put(put), Op::Range(RangeRequest { keys_only: true, ..first(&name) })];
-        let txn = Txn { success, ..Txn::default() };
-        let (written, done) = write_once(caller, txn).await?;
-        let mut created = written;
-        let mut is_first = false;
-        for response in done.responses {
-            match response {
-                OpOutcome::Put { revision: _, previous: Some(before) } => {
-                    created = before.record.create_revision;
-                }
-                OpOutcome::Range { revision: _, found } => is_first = names(found.items.first(), &key),
-                OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Txn(_) => {}
-            }
-        }
-        Ok(Self { name, key, lease, is_lent, created, written, is_first, lost })
+        let (written, done) = write_once(caller, Txn::of(Op::Put(put))).await?;
+        let created = match done.responses.first() {
+            Some(OpOutcome::Put { revision: _, previous: Some(before) }) => before.record.create_revision,
+            Some(_) | None => written,
+        };
+        Ok(Self { name, key, lease, is_lent, created, written, lost })
     }
 
     /// Waits for the turn.
     async fn turn(&self, caller: &Caller, waiting: Option<&Waiting>) -> Result<Turn, Status> {
-        if self.is_first {
-            return Ok(self.at(self.written));
+        // This node has applied the write, so its own state is one that was the newest during this call.
+        if let Ok(Standing::First { revision }) = self.look(caller, Consistency::Local).await {
+            return Ok(self.at(revision));
         }
         if let Some(waiting) = waiting {
             waiting.begin()?;
         }
         loop {
-            match self.look(caller).await {
+            match self.look(caller, Consistency::Linearizable).await {
                 Ok(Standing::First { revision }) => return Ok(self.at(revision)),
                 Ok(Standing::Behind { revision, before }) => {
                     self.change(caller, revision, before).await?;
@@ -221,7 +229,7 @@ impl QueuePosition {
     }
 
     /// Looks who is before this place.
-    async fn look(&self, caller: &Caller) -> Result<Standing, Error> {
+    async fn look(&self, caller: &Caller, consistency: Consistency) -> Result<Standing, Error> {
         let just_before = RangeRequest {
             sort: Some(Sort::descending(SortBy::CreateRevision)),
             limit: Some(1),
@@ -232,7 +240,7 @@ impl QueuePosition {
         let own = RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::One(self.key.clone())) };
         let success = vec![Op::Range(just_before), Op::Range(own)];
         let txn = Txn { success, ..Txn::default() };
-        let (revision, done) = caller.txn(txn, None, Consistency::Linearizable).await?;
+        let (revision, done) = caller.txn(txn, None, consistency).await?;
         let mut found = done.responses.into_iter().map(|response| match response {
             OpOutcome::Range { revision: _, found } => found.items.into_iter().next(),
             OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Txn(_) => None,
@@ -363,10 +371,6 @@ fn key(name: &[u8], lease: i64) -> Bytes {
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
-fn names(item: Option<&KeyValue>, key: &Bytes) -> bool {
-    item.is_some_and(|item| item.key == key)
-}
-
 pub(super) fn refused(error: &NotWatched) -> Status {
     match error {
         NotWatched::Refused(refusal) => {
@@ -409,7 +413,6 @@ mod tests {
             is_lent: false,
             created,
             written,
-            is_first: false,
             lost: "",
         }
     }

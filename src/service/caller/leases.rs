@@ -83,14 +83,25 @@ impl Caller {
         }
         let mut taken = 0;
         for _ in 0..ID_DRAWS {
-            let drawn =
-                random_lease_id().map_err(|reason| Error::Internal { node: self.node_id(), reason })?;
-            match self.grant(drawn, ttl).await {
+            match self.grant(self.draw_lease_id()?, ttl).await {
                 Err(Error::LeaseExists { id }) => taken = id,
                 granted => return granted,
             }
         }
         Err(Error::LeaseExists { id: taken })
+    }
+
+    /// An id for a new lease, drawn by chance among those that this node knows no lease by.
+    ///
+    /// # Errors
+    /// When the system has no random number.
+    pub fn draw_lease_id(&self) -> Result<i64, Error> {
+        loop {
+            let id = random_lease_id().map_err(|reason| Error::Internal { node: self.node_id(), reason })?;
+            if self.service.node.store.leases().get(id).is_none() {
+                return Ok(id);
+            }
+        }
     }
 
     async fn grant(&self, id: i64, ttl: i64) -> Result<LeaseGranted, Error> {
