@@ -8,115 +8,161 @@
 //! revision, but never older. Readers add nothing, for what they read may be replaced before
 //! they have added it.
 //!
-//! Every key has one place, which it shares with others and takes from them when it is written. So
-//! taking note costs little more than a copy: no order of use is kept. When all entries together take
-//! too much memory, places are emptied in turn.
+//! Every key belongs to one set of three places, where it pushes out the record that was written longest ago.
+//! When all records together take too much memory, sets lose their oldest in turn. A set fills one line of the
+//! processor's cache and a record lies in one piece, so a lookup waits for memory twice.
 //!
 //! A search in the database goes through a skip list, which misses the processor's caches at every step.
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use twox_hash::XxHash3_64;
 
 use super::Record;
-use super::schema::{APART_BYTES, StoredValue};
+use super::schema::{APART_BYTES, RECORD_HEADER_BYTES, StoredValue};
 use super::value::LazyRecord;
 
-/// The memory of an entry besides key and value, roughly.
-const ENTRY_BYTES: usize = 200;
-/// The bytes that there is a place for.
-const PLACE_BYTES: usize = 320;
-/// Places are made at the start, whether or not they are ever used. These take 128 MiB.
-const MAX_PLACES: usize = 8 << 20;
+/// The memory that the allocator adds to an entry, roughly.
+const ENTRY_BYTES: usize = 32;
+/// The bytes that there is a set for.
+const SET_BYTES: usize = 640;
+/// Sets are made at the start, whether or not they are ever used. These take 128 MiB.
+const MAX_SETS: usize = 2 << 20;
 /// Keys and values that are longer together are not held: a search costs little beside a copy.
 const MAX_BYTES: usize = 2 * APART_BYTES;
 
 /// See the file's comment.
 pub(super) struct Newest {
-    places: Box<[Place]>,
+    sets: Box<[Line]>,
     most_bytes: usize,
     /// Changed by the writer alone.
     turn: Mutex<Turn>,
 }
 
-type Place = RwLock<Option<Box<Known>>>;
+#[derive(Default)]
+#[repr(align(64))]
+struct Line(RwLock<Set>);
+
+/// Entries from the newest to the oldest, and the empty places behind them.
+#[derive(Default)]
+struct Set {
+    /// A part of each key's hash, which spares a look at the entries of other keys.
+    tags: [u16; 3],
+    entries: [Option<Entry>; 3],
+}
 
 #[derive(Default)]
 struct Turn {
     /// The bytes that are held.
     bytes: usize,
-    /// The place that is emptied next when they are too many.
+    /// The set that loses an entry next when they are too many.
     next: usize,
 }
 
-/// A key with its record.
-struct Known {
-    key: Bytes,
-    record: Record,
+/// The length of a key, the key and its whole record, in memory of their own: as they come, they are parts of a
+/// message, and would keep all of it.
+struct Entry(Box<[u8]>);
+
+impl Entry {
+    fn new(key: &[u8], record: &Record) -> Self {
+        let mut bytes = Vec::with_capacity(2 + key.len() + RECORD_HEADER_BYTES + record.value.len());
+        bytes.extend_from_slice(&(key.len() as u16).to_le_bytes());
+        bytes.extend_from_slice(key);
+        record.encode_whole(&mut bytes);
+        Self(bytes.into())
+    }
+
+    /// The encoded record, if it is that of `key`.
+    fn record_of(&self, key: &[u8]) -> Option<&[u8]> {
+        let (length, rest) = self.0.split_first_chunk()?;
+        rest.strip_prefix(key).filter(|_| usize::from(u16::from_le_bytes(*length)) == key.len())
+    }
 }
 
-impl Known {
-    fn bytes(&self) -> usize {
-        self.key.len() + self.record.value.len() + ENTRY_BYTES
+/// The memory that an entry takes.
+fn bytes_of(entry: Option<&Entry>) -> usize {
+    entry.map_or(0, |entry| entry.0.len() + ENTRY_BYTES)
+}
+
+impl Set {
+    /// The place and the encoded record of `key`.
+    fn find(&self, tag: u16, key: &[u8]) -> Option<(usize, &[u8])> {
+        let mut places = self.tags.iter().zip(&self.entries).enumerate().filter(|(_, (own, _))| **own == tag);
+        places.find_map(|(place, (_, entry))| Some((place, entry.as_ref()?.record_of(key)?)))
+    }
+
+    /// Takes the entry at `place` out, and moves those behind it up.
+    fn remove(&mut self, place: usize) -> Option<Entry> {
+        self.tags.get_mut(place..)?.rotate_left(1);
+        self.entries.get_mut(place..)?.rotate_left(1);
+        self.entries.last_mut()?.take()
+    }
+
+    fn remove_oldest(&mut self) -> Option<Entry> {
+        self.entries.iter_mut().rev().find_map(Option::take)
+    }
+
+    /// Puts `entry` first, and answers the one that it pushes out.
+    fn push(&mut self, tag: u16, entry: Entry) -> Option<Entry> {
+        self.tags.rotate_right(1);
+        self.entries.rotate_right(1);
+        self.tags[0] = tag;
+        self.entries[0].replace(entry)
     }
 }
 
 impl Newest {
-    /// Holds `bytes` at most.
+    /// Takes `bytes` at most.
     pub(super) fn new(bytes: usize) -> Self {
-        let places = (0..MAX_PLACES.min(bytes / PLACE_BYTES)).map(|_| Place::default()).collect();
-        Self { places, most_bytes: bytes, turn: Mutex::default() }
+        let sets: Box<[_]> = (0..MAX_SETS.min(bytes / SET_BYTES)).map(|_| Line::default()).collect();
+        Self { most_bytes: bytes - size_of_val(&*sets), sets, turn: Mutex::default() }
     }
 
-    /// The place of `key`; none if nothing is held at all.
-    fn place(&self, key: &[u8]) -> Option<&Place> {
-        let hash = usize::try_from(XxHash3_64::oneshot(key)).unwrap_or(usize::MAX);
-        self.places.get(hash.checked_rem(self.places.len())?)
+    /// The set of `key` and its tag; none if nothing is held at all.
+    fn set(&self, key: &[u8]) -> Option<(&RwLock<Set>, u16)> {
+        let hash = XxHash3_64::oneshot(key);
+        let line = self.sets.get((hash as usize).checked_rem(self.sets.len())?)?;
+        Some((&line.0, (hash >> 48) as u16))
     }
 
     /// The record of `key`, if it is known here. None says nothing.
     pub(super) fn get(&self, key: &[u8]) -> Option<Record> {
-        let place = self.place(key)?.read();
-        place.as_ref().filter(|known| known.key == key).map(|known| known.record.clone())
+        let (set, tag) = self.set(key)?;
+        match Record::decode(set.read().find(tag, key)?.1) {
+            Ok((head, StoredValue::Here(value))) => {
+                Some(Record { value: Bytes::copy_from_slice(value), ..head })
+            }
+            Ok((_, StoredValue::Apart(_))) | Err(_) => None,
+        }
     }
 
     /// Takes note of what keys hold, before anybody can see it.
     pub(super) fn note(&self, records: BTreeMap<Bytes, Option<LazyRecord>>) {
         let mut turn = self.turn.lock();
         for (key, record) in records {
-            let Some(place) = self.place(&key) else { return };
+            let Some((set, tag)) = self.set(&key) else { return };
             // One whose value was not read says too little.
             let small = record.filter(|record| {
                 matches!(record.value(), StoredValue::Here(value) if key.len() + value.len() <= MAX_BYTES)
             });
-            let before = if let Some(record) = small {
-                let known = Box::new(compact(&key, record.head()));
-                turn.bytes += known.bytes();
-                place.write().replace(known)
-            } else {
-                place.write().take_if(|known| known.key == key)
+            let entry = small.map(|record| Entry::new(&key, record.head()));
+            turn.bytes += bytes_of(entry.as_ref());
+            let gone = {
+                let mut set = set.write();
+                let replaced =
+                    set.find(tag, &key).map(|(place, _)| place).and_then(|place| set.remove(place));
+                [replaced, entry.and_then(|entry| set.push(tag, entry))]
             };
-            turn.bytes -= before.map_or(0, |before| before.bytes());
+            turn.bytes -= gone.iter().map(|gone| bytes_of(gone.as_ref())).sum::<usize>();
             while turn.bytes > self.most_bytes {
-                let gone = self.places.get(turn.next).and_then(|place| place.write().take());
-                turn.bytes -= gone.map_or(0, |gone| gone.bytes());
-                turn.next = (turn.next + 1) % self.places.len();
+                let gone = self.sets.get(turn.next).and_then(|line| line.0.write().remove_oldest());
+                turn.bytes -= bytes_of(gone.as_ref());
+                turn.next = (turn.next + 1) % self.sets.len();
             }
         }
     }
-}
-
-/// The same in one piece of memory of their own: as they come, they are parts of a message,
-/// and would keep all of it.
-fn compact(key: &Bytes, record: &Record) -> Known {
-    let mut copy = BytesMut::with_capacity(key.len() + record.value.len());
-    copy.put_slice(key);
-    copy.put_slice(&record.value);
-    let mut key_copy = copy.freeze();
-    let value = key_copy.split_off(key.len());
-    Known { key: key_copy, record: Record { value, ..*record } }
 }
 
 #[cfg(test)]
@@ -148,8 +194,22 @@ mod tests {
     }
 
     #[test]
+    fn a_set_keeps_the_three_keys_that_were_written_last_and_tells_a_key_from_its_beginning() {
+        let newest = Newest::new(SET_BYTES);
+        let known = || ["a", "ab", "c", "d"].map(|key| newest.get(key.as_bytes()).map(|it| it.mod_revision));
+        for (key, revision) in [("a", 2), ("ab", 3), ("c", 4), ("a", 5), ("d", 6)] {
+            note(&newest, key, Some(record("v".into(), revision)));
+        }
+        assert_eq!(known(), [Some(5), None, Some(4), Some(6)]);
+        note(&newest, "a", None);
+        note(&newest, "ab", Some(record("v".into(), 7)));
+        assert_eq!(known(), [None, Some(7), Some(4), Some(6)]);
+        assert_eq!(Entry::new(b"ab", &record("v".into(), 7)).record_of(b"a"), None);
+    }
+
+    #[test]
     fn a_terabyte_of_cache_takes_little_memory_at_the_start() {
-        assert_eq!(size_of_val(&*Newest::new(1 << 40).places), 128 << 20);
+        assert_eq!(size_of_val(&*Newest::new(1 << 40).sets), 128 << 20);
     }
 
     #[test]

@@ -115,7 +115,8 @@ pub(super) const APART_BYTES: usize = 1 << 10;
 const WHOLE_VERSION: u8 = 1;
 /// A record whose value lies apart, with the value's length behind it.
 const APART_VERSION: u8 = 2;
-const RECORD_HEADER_BYTES: usize = 33;
+/// Bytes of a record before its value.
+pub(super) const RECORD_HEADER_BYTES: usize = 33;
 
 /// The value of a stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
