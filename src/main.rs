@@ -31,6 +31,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// The allocator's options, which `MALLOC_CONF` overrides. All threads share one arena, because an arena keeps
+/// what was freed in it for itself: with one for each thread, a node that wrote large values took 40 % more
+/// memory. Small sizes have four locks each instead.
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+#[expect(unsafe_code, reason = "jemalloc looks for a pointer to a C string under this name")]
+#[unsafe(export_name = "malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 50] = b"narenas:1,bin_shards:1-4096:4,dirty_decay_ms:2000\0";
+
 /// The command failed.
 const FAILED: u8 = 1;
 /// The command line or the configuration is wrong.
