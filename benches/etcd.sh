@@ -14,10 +14,10 @@ ratio. The report goes to standard output, progress to standard error.
   --bench FILE         the load generator [default: KVORUM bench]
   --before FILE        one of an earlier build, which is measured too
   --peer-binary FILE   an etcd; may be given several times [default: etcd in the PATH]
-  --parts LIST         what to measure [default: matrix], of: matrix, failover, fanout,
-                       idle, range, keepalive, expiry, revoke
+  --parts LIST         what to measure [default: matrix], of: matrix, programs, failover,
+                       fanout, idle, range, keepalive, expiry, revoke
   --runs N             turns of each server; medians are shown [default: 5]
-  --duration SECONDS   length of a measurement of the matrix [default: 10]
+  --duration SECONDS   length of a measurement of "matrix" and "programs" [default: 10]
   --warmup SECONDS     before each [default: 2]
   --workloads LIST     of the matrix, of: put, get (linearizable), get-local (serializable),
                        mixed [default: put,get,get-local]
@@ -42,7 +42,7 @@ BINARY='' BENCH='' BEFORE='' PARTS=matrix RUNS=5 DURATION=10 WARMUP=2 WORKLOADS=
 CONNECTIONS=16 KEYS=1000000 VALUE_SIZE=256 WATCHERS='' LEASES=100000 LEASE_KEYS=1000000 RANGE_KEYS=100000
 BASE_PORT=24201 DIR=${TMPDIR:-/tmp} KEEP=''
 read_options '--before --peer-binary --workloads --watchers --leases --lease-keys --range-keys' "$@"
-only_parts matrix failover fanout idle range keepalive expiry revoke
+only_parts matrix programs failover fanout idle range keepalive expiry revoke
 if ((${#PEERS[@]} == 0)); then
     PEERS=("$(command -v etcd)") || refuse "there is no etcd in the PATH; name one with --peer-binary"
 fi
@@ -165,6 +165,65 @@ report_matrix() {
     done
     echo
     echo "\`get\` is linearizable, \`get-local\` serializable; both read one key. The percentiles of \`mixed\` are those of its puts."
+}
+
+# ---- the calls of programs
+
+# A row each: its name, the clients, and the load generator's arguments. Large values come last, for they
+# replace those of the first keys.
+PROGRAMS=(
+    'put|256|--workload put'
+    'put|1|--workload put'
+    'linearizable read|256|--workload get'
+    'linearizable read|1|--workload get'
+    'create by a transaction, 1 KiB|64|calls create --value-size 1024'
+    'update by a transaction, 1 KiB|64|calls update --value-size 1024'
+    'page of 500 keys|8|calls page'
+    'put that 200 watchers are told of|16|calls watched-put'
+    'renewal of a lease|256|calls renew'
+    'lock and unlock|64|calls lock'
+    'put of 64 KiB|32|--workload put --value-size 65536 --keys 2000'
+)
+measure_programs() {
+    local row clients words pid
+    rates "$1-load.json" 256 --workload load --timeout 60
+    for row in "${!PROGRAMS[@]}"; do
+        IFS='|' read -r _ clients words <<<"${PROGRAMS[row]}"
+        [[ $words == calls* ]] || words+=' --api grpc --interval 0'
+        [[ $words == *--keys* ]] || words+=" --keys $KEYS"
+        [[ $words == *--value-size* ]] || words+=" --value-size $VALUE_SIZE"
+        # shellcheck disable=SC2086  # several arguments
+        run_bench "$1-$row.json" $words --clients "$clients" --connections $((clients < CONNECTIONS ? clients : CONNECTIONS)) \
+            --duration "$DURATION" --warmup "$WARMUP"
+    done
+    for pid in "${PID[@]}"; do awk '/^VmHWM:/ {print $2 / 1024}' "/proc/$pid/status"; done | largest >"$1.mib"
+}
+report_programs() {
+    local row name clients number files rate
+    echo "### The calls of programs ($KEYS keys, values of $VALUE_SIZE bytes, medians of $RUNS runs of $DURATION s)"
+    echo
+    echo "| call | clients | server | calls/s | p50 ms | p99 ms | servers' CPU µs/call | errors | Kvorum's rate to this |"
+    echo "| --- | ---: | --- | ---: | ---: | ---: | ---: | ---: | ---: |"
+    for row in "${!PROGRAMS[@]}"; do
+        IFS='|' read -r name clients _ <<<"${PROGRAMS[row]}"
+        for number in "${!SERVERS[@]}"; do
+            files=("$WORK/programs-$number"-*-"$row.json")
+            # A put that is watched counts once its events have come.
+            rate=$(median_of '(if .events_per_second then .events_per_second / 200 else .operations_per_second end)' "${files[@]}")
+            if ((number == 0)); then KVORUM_RATE=$rate; fi
+            printf '| %s | %s | %s | %.0f | %.2f | %.2f | %.0f | %s | %s |\n' "$name" "$clients" "${NAMES[number]}" "$rate" \
+                "$(median_of '(.ms_p50 // .kinds[0].latency_us.p50 / 1000)' "${files[@]}")" \
+                "$(median_of '(.ms_p99 // .kinds[0].latency_us.p99 / 1000)' "${files[@]}")" \
+                "$(median_of .servers_cpu_us_per_operation "${files[@]}")" \
+                "$(jq -s 'map(.errors.total // 0) | add' "${files[@]}")" \
+                "$( ((number == 0)) || awk "BEGIN {printf \"%.2f\", $KVORUM_RATE / $rate}")"
+        done
+    done
+    echo
+    servers_header
+    printf '| most memory of a node, MiB'
+    for number in "${!SERVERS[@]}"; do printf ' | %.0f' "$(cat "$WORK/programs-$number"-*.mib | median)"; done
+    echo ' |'
 }
 
 # ---- single figures

@@ -324,3 +324,24 @@ async fn a_waiter_over_http_is_known_to_be_gone() {
     waiting.abort();
     turns.until_contenders(1, "l", 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_load_generator_measures_each_kind_of_call_and_leaves_no_lock_held() {
+    let turns = Turns::form().await;
+    let (cli, endpoints) = (crate::cli::Cli::of(&turns.cluster), turns.addrs.join(","));
+    let calls = |kind| {
+        let sizes = ["--clients", "3", "--watchers", "4", "--keys", "10", "--duration", "2", "-o", "json"];
+        [&["bench", "calls", kind, "--endpoints", &endpoints][..], &sizes].concat()
+    };
+    assert_eq!(cli.code(&calls("page")).await, Some(1), "there are no keys yet");
+    cli.ok(&["bench", "--workload", "load", "--keys", "10", "--clients", "2"]).await;
+    let kinds = ["create", "update", "page", "watched-put", "renew", "lock"];
+    for kind in kinds {
+        let figures: serde_json::Value = serde_json::from_str(&cli.ok(&calls(kind)).await).unwrap();
+        let rate = if kind == "watched-put" { "events_per_second" } else { "operations_per_second" };
+        assert!(figures[rate].as_f64().is_some_and(|rate| rate > 0.0), "{kind}: {figures}");
+    }
+    let leased = pb::RangeRequest { key: "calls/".into(), range_end: "calls0".into(), ..Default::default() };
+    let found = KvClient::new(turns.channel(1)).range(leased).await.unwrap().into_inner();
+    assert!(found.kvs.len() > 6 && found.kvs.iter().all(|item| item.lease == 0));
+}

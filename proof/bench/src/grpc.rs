@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Buf as _;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kvorum_etcd_proto::etcdserverpb as pb;
+use kvorum_etcd_proto::{etcdserverpb as pb, v3lockpb};
 use kvorum_gathering::Gathering;
 use prost::Message;
 use tokio::time::timeout;
@@ -48,22 +48,25 @@ pub(crate) trait Call: Message {
 }
 
 macro_rules! calls {
-    ($($path:literal: $ask:ident -> $answer:ident),+ $(,)?) => {
-        $(impl Call for pb::$ask {
-            const PATH: &'static str = concat!("/etcdserverpb.", $path);
-            type Response = pb::$answer;
+    ($($path:literal: $ask:ty => $answer:ty),+ $(,)?) => {
+        $(impl Call for $ask {
+            const PATH: &'static str = $path;
+            type Response = $answer;
         })+
     };
 }
 
 calls! {
-    "KV/Put": PutRequest -> PutResponse,
-    "KV/Range": RangeRequest -> RangeResponse,
-    "Auth/Authenticate": AuthenticateRequest -> AuthenticateResponse,
-    "Lease/LeaseGrant": LeaseGrantRequest -> LeaseGrantResponse,
-    "Lease/LeaseRevoke": LeaseRevokeRequest -> LeaseRevokeResponse,
-    "Lease/LeaseTimeToLive": LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse,
-    "Lease/LeaseLeases": LeaseLeasesRequest -> LeaseLeasesResponse,
+    "/etcdserverpb.KV/Put": pb::PutRequest => pb::PutResponse,
+    "/etcdserverpb.KV/Range": pb::RangeRequest => pb::RangeResponse,
+    "/etcdserverpb.KV/Txn": pb::TxnRequest => pb::TxnResponse,
+    "/etcdserverpb.Auth/Authenticate": pb::AuthenticateRequest => pb::AuthenticateResponse,
+    "/etcdserverpb.Lease/LeaseGrant": pb::LeaseGrantRequest => pb::LeaseGrantResponse,
+    "/etcdserverpb.Lease/LeaseRevoke": pb::LeaseRevokeRequest => pb::LeaseRevokeResponse,
+    "/etcdserverpb.Lease/LeaseTimeToLive": pb::LeaseTimeToLiveRequest => pb::LeaseTimeToLiveResponse,
+    "/etcdserverpb.Lease/LeaseLeases": pb::LeaseLeasesRequest => pb::LeaseLeasesResponse,
+    "/v3lockpb.Lock/Lock": v3lockpb::LockRequest => v3lockpb::LockResponse,
+    "/v3lockpb.Lock/Unlock": v3lockpb::UnlockRequest => v3lockpb::UnlockResponse,
 }
 
 /// An HTTP/2 connection; clones share it, and their calls run side by side.

@@ -15,6 +15,9 @@ use crate::workload::{Operation, Workload, key_size_needed};
 /// How long a run lasts when neither its time nor its operations are bounded.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
+/// Bytes per key, unless the options say otherwise.
+pub(crate) const KEY_SIZE: usize = 16;
+
 /// Measures servers under load: throughput, latency, errors, and the longest
 /// time without an acknowledged write.
 #[derive(Debug, Clone, clap::Args)]
@@ -52,7 +55,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1_000_000, value_name = "N")]
     pub keys: u64,
     /// Bytes per key.
-    #[arg(long, default_value_t = 16, value_name = "BYTES")]
+    #[arg(long, default_value_t = KEY_SIZE, value_name = "BYTES")]
     pub key_size: usize,
     /// Bytes per value; an answer with another size counts as wrong.
     #[arg(long, default_value_t = 256, value_name = "BYTES")]

@@ -5,6 +5,7 @@
 //! gives a few figures. They are meant for servers that were started for it:
 //! keys and leases are left behind.
 
+mod calls;
 mod figures;
 mod lease;
 mod lists;
@@ -34,6 +35,8 @@ pub(crate) use figures::Figures;
 /// What is measured besides rates.
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Scenario {
+    /// Transactions, pages, watched puts, renewals or locks, as fast as they are answered.
+    Calls(calls::Calls),
     /// Many watchers of one key: time from a put until the last of them has it.
     WatchFanout(watch::Fanout),
     /// Many watchers of keys that do not change: memory of the servers.
@@ -107,7 +110,8 @@ impl From<Invalid> for ScenarioError {
 impl Scenario {
     pub(crate) fn servers(&self) -> &Servers {
         match self {
-            Self::WatchFanout(watch::Fanout { servers, .. })
+            Self::Calls(calls::Calls { servers, .. })
+            | Self::WatchFanout(watch::Fanout { servers, .. })
             | Self::WatchIdle(watch::Idle { servers, .. })
             | Self::RangeStream(range::Stream { servers, .. })
             | Self::Lists(lists::Lists { servers, .. })
@@ -123,6 +127,7 @@ impl Scenario {
     /// When a server cannot be reached, refuses, or gives a wrong answer.
     pub(crate) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
         match self {
+            Self::Calls(calls) => calls.carry_out().await,
             Self::WatchFanout(fanout) => fanout.carry_out().await,
             Self::WatchIdle(idle) => idle.carry_out().await,
             Self::RangeStream(stream) => stream.carry_out().await,

@@ -1,5 +1,6 @@
 //! Watches: how fast a change reaches many, and what waiting costs.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
@@ -70,7 +71,7 @@ pub struct Idle {
 }
 
 /// A stream with its watchers, all of them created.
-struct Watchers {
+pub(super) struct Watchers {
     answers: Streaming<pb::WatchResponse>,
     /// Keeps the stream open.
     _requests: mpsc::Sender<pb::WatchRequest>,
@@ -78,10 +79,10 @@ struct Watchers {
 }
 
 impl Watchers {
-    /// Opens a stream and creates a watcher for each key.
-    async fn open(
+    /// Opens a stream and creates a watcher for each range of keys; one with an empty end is a single key.
+    pub(super) async fn open(
         channel: Channel,
-        keys: impl ExactSizeIterator<Item = Bytes> + Send + 'static,
+        keys: impl ExactSizeIterator<Item = Range<Bytes>> + Send + 'static,
         patience: Duration,
     ) -> Result<Self, ScenarioError> {
         let count = keys.len();
@@ -89,8 +90,8 @@ impl Watchers {
         let mut client = WatchClient::new(channel);
         let asking = requests.clone();
         let asker = tokio::spawn(async move {
-            for key in keys {
-                let create = pb::WatchCreateRequest { key, ..Default::default() };
+            for Range { start: key, end: range_end } in keys {
+                let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
                 let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
                 // The stream's end shows in its answers.
                 if asking.send(request).await.is_err() {
@@ -114,7 +115,7 @@ impl Watchers {
     }
 
     /// The next answer with events.
-    async fn next(&mut self) -> Result<pb::WatchResponse, ScenarioError> {
+    pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, ScenarioError> {
         loop {
             let answer = next_response(&mut self.answers).await?;
             if !answer.events.is_empty() {
@@ -197,7 +198,8 @@ impl Fanout {
         let mut readers: JoinSet<Result<(), ScenarioError>> = JoinSet::new();
         for (number, channel) in channels.into_iter().enumerate() {
             let keys = std::iter::repeat_n(Bytes::from_static(KEY), share(self.watchers, streams, number));
-            let watchers = Watchers::open(channel, keys, self.servers.patience).await?;
+            let watchers =
+                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.patience).await?;
             readers.spawn(read_rounds(watchers, Arc::clone(&round)));
         }
         processes.iter_mut().for_each(Watched::rebase);
@@ -281,7 +283,9 @@ impl Idle {
         let mut open = Vec::with_capacity(streams);
         for (number, channel) in channels.into_iter().enumerate() {
             let keys = (0..share(self.watchers, streams, number)).map(move |at| idle_key(number, at));
-            open.push(Watchers::open(channel, keys, self.servers.patience).await?);
+            open.push(
+                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.patience).await?,
+            );
         }
         let creating = began.elapsed();
         sleep(self.settle / 2).await;

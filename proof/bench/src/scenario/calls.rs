@@ -1,0 +1,291 @@
+//! Calls that programs make besides single puts and gets, each kind in closed loops: transactions, pages,
+//! watched puts, renewals and locks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hdrhistogram::Histogram;
+use kvorum_etcd_proto::{etcdserverpb as pb, v3lockpb};
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::lease_client::LeaseClient;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::watch::Watchers;
+use super::{Figures, ScenarioError, Servers, all_keys, at_least_one};
+use crate::grpc::Connection;
+use crate::plan::{KEY_SIZE, seconds};
+use crate::process::Watched;
+use crate::stats::{latency_histogram, nanos};
+use crate::workload::{Values, write_key};
+
+/// Keys in a page, as Kubernetes asks for them.
+const PAGE: i64 = 500;
+/// Time to live of the leases that are renewed, in seconds.
+const TTL: i64 = 600;
+
+/// Options of `calls`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Calls {
+    /// The call that each client makes again and again.
+    #[arg(value_enum)]
+    kind: Kind,
+    #[command(flatten)]
+    pub(super) servers: Servers,
+    /// Closed-loop clients.
+    #[arg(long, default_value_t = 64, value_name = "N")]
+    clients: usize,
+    /// Connections that clients and watchers are spread over.
+    #[arg(long, default_value_t = 16, value_name = "N")]
+    connections: usize,
+    /// Bytes per value.
+    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    value_size: usize,
+    /// Keys that `page` begins at; `--workload load` has written them.
+    #[arg(long, default_value_t = 100_000, value_name = "N")]
+    keys: u64,
+    /// Watchers of `watched-put`, each on a stream of its own.
+    #[arg(long, default_value_t = 200, value_name = "N")]
+    watchers: usize,
+    /// How long to measure.
+    #[arg(long, default_value = "10", value_name = "SECONDS", value_parser = seconds)]
+    duration: Duration,
+    /// How long to run before measuring.
+    #[arg(long, default_value = "0", value_name = "SECONDS", value_parser = seconds)]
+    warmup: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Kind {
+    /// A transaction that writes a new key if it is absent.
+    Create,
+    /// A transaction that writes the client's key if it has the last known revision.
+    Update,
+    /// A linearizable read of 500 keys from a random place.
+    Page,
+    /// A put that all watchers are told of.
+    WatchedPut,
+    /// A keep-alive of the client's lease, on its own stream.
+    Renew,
+    /// A lock by the client's name, without a lease, and its release.
+    Lock,
+}
+
+struct Client {
+    options: Arc<Calls>,
+    connection: Connection,
+    /// A key that no other client or run has.
+    name: String,
+    values: Arc<Values>,
+    rng: StdRng,
+    /// The revision of its last transaction.
+    revision: i64,
+    renewals: Option<Renewals>,
+}
+
+/// A lease with its stream of keep-alives.
+struct Renewals {
+    id: i64,
+    requests: mpsc::Sender<pb::LeaseKeepAliveRequest>,
+    answers: Streaming<pb::LeaseKeepAliveResponse>,
+}
+
+impl Calls {
+    pub(super) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
+        let (clients, connections) = (self.clients as u64, self.connections as u64);
+        at_least_one(&[("--clients", clients), ("--connections", connections), ("--keys", self.keys)])?;
+        // The store's revision tells this run's keys from those of earlier ones.
+        let one_key = pb::RangeRequest { key: "calls".into(), ..Default::default() };
+        let header = self.servers.connection(0).await?.call(&one_key).await?.header;
+        let prefix = format!("calls/{}/", header.unwrap_or_default().revision);
+        let events = Arc::new(AtomicU64::new(0));
+        let mut watchers = self.watchers(&prefix, &events).await?;
+        let clients = self.clients(&prefix).await?;
+
+        let from = Instant::now() + self.warmup;
+        let until = from + self.duration;
+        let mut running: JoinSet<_> = clients.into_iter().map(|client| client.run(from, until)).collect();
+        sleep_until(from).await;
+        let (mut processes, events_before) = (self.servers.processes()?, events.load(Relaxed));
+        sleep_until(until).await;
+        processes.iter_mut().for_each(Watched::sample);
+        let events = events.load(Relaxed) - events_before;
+        let mut latencies = latency_histogram();
+        while let Some(ended) = running.join_next().await {
+            latencies += ended.map_err(|_| ScenarioError::TaskLost)??;
+        }
+        if let Some(ended) = watchers.try_join_next() {
+            return Err(ended.unwrap_or(ScenarioError::TaskLost));
+        }
+        if latencies.is_empty() {
+            return Err(ScenarioError::TooLate("for the first answer"));
+        }
+
+        let mut figures = Figures::new("calls");
+        let per_second = |count: u64| (count as f64 / self.duration.as_secs_f64()).round();
+        figures.add("operations_per_second", per_second(latencies.len()));
+        if self.kind == Kind::WatchedPut {
+            figures.add("events_per_second", per_second(events));
+        }
+        figures.add_ms("ms_p50", Duration::from_nanos(latencies.value_at_quantile(0.5)));
+        figures.add_ms("ms_p99", Duration::from_nanos(latencies.value_at_quantile(0.99)));
+        if !processes.is_empty() {
+            let cpu: Duration = processes.iter().map(Watched::cpu).sum();
+            figures.add(
+                "servers_cpu_us_per_operation",
+                (cpu.as_secs_f64() * 1e6 / latencies.len() as f64).round(),
+            );
+        }
+        Ok(figures)
+    }
+
+    /// Tasks that count the changes under `prefix` in `events`, and end only with an error.
+    async fn watchers(
+        &self,
+        prefix: &str,
+        events: &Arc<AtomicU64>,
+    ) -> Result<JoinSet<ScenarioError>, ScenarioError> {
+        let mut tasks = JoinSet::new();
+        let count = if self.kind == Kind::WatchedPut { self.watchers } else { 0 };
+        for channel in self.servers.channels(self.connections, count).await? {
+            // Names under the prefix are digits.
+            let keys = std::iter::once(Bytes::from(prefix.to_owned())..Bytes::from(format!("{prefix}:")));
+            let (mut watchers, events) =
+                (Watchers::open(channel, keys, self.servers.patience).await?, Arc::clone(events));
+            tasks.spawn(async move {
+                loop {
+                    match watchers.next().await {
+                        Ok(answer) => events.fetch_add(answer.events.len() as u64, Relaxed),
+                        Err(error) => return error,
+                    };
+                }
+            });
+        }
+        Ok(tasks)
+    }
+
+    async fn clients(&self, prefix: &str) -> Result<Vec<Client>, ScenarioError> {
+        let (options, values) = (Arc::new(self.clone()), Arc::new(Values::new(self.value_size, 1)));
+        let mut connections = Vec::new();
+        for number in 0..self.connections.min(self.clients) {
+            connections.push(self.servers.connection(number).await?);
+        }
+        let streams = if self.kind == Kind::Renew { self.clients } else { 0 };
+        let mut channels = self.servers.channels(self.connections, streams).await?.into_iter();
+        let mut clients = Vec::with_capacity(self.clients);
+        for (number, mut connection) in connections.into_iter().cycle().take(self.clients).enumerate() {
+            let renewals = match channels.next() {
+                Some(channel) => Some(Renewals::open(&mut connection, channel).await?),
+                None => None,
+            };
+            clients.push(Client {
+                options: Arc::clone(&options),
+                connection,
+                name: format!("{prefix}{number}"),
+                values: Arc::clone(&values),
+                rng: StdRng::seed_from_u64(number as u64),
+                revision: 0,
+                renewals,
+            });
+        }
+        Ok(clients)
+    }
+}
+
+impl Client {
+    /// Calls until `until`; answers the nanoseconds of each call that ended from `from` on and before then.
+    async fn run(mut self, from: Instant, until: Instant) -> Result<Histogram<u64>, ScenarioError> {
+        let (mut latencies, latest) = (latency_histogram(), until + self.options.servers.patience);
+        let calling = async {
+            let mut began = Instant::now();
+            while began < until {
+                self.call().await?;
+                let now = Instant::now();
+                if (from..until).contains(&now) {
+                    latencies.saturating_record(nanos(now - began));
+                }
+                began = now;
+            }
+            Ok(latencies)
+        };
+        timeout_at(latest, calling).await.map_err(|_| ScenarioError::TooLate("for the answer to a call"))?
+    }
+
+    async fn call(&mut self) -> Result<(), ScenarioError> {
+        let name = Bytes::from(self.name.clone());
+        match self.options.kind {
+            Kind::Create => self.write_if(format!("{}/{}", self.name, self.revision).into(), 0).await,
+            Kind::Update => self.write_if(name, self.revision).await,
+            Kind::Page => {
+                let mut key = vec![0; KEY_SIZE];
+                write_key(&mut key, self.rng.random_range(0..self.options.keys));
+                let request = pb::RangeRequest { key: key.into(), limit: PAGE, ..all_keys() };
+                let page = self.connection.call(&request).await?;
+                promised(!page.kvs.is_empty(), "a page is empty; are the keys loaded?")
+            }
+            Kind::WatchedPut => {
+                let put = self.put(name);
+                Ok(self.connection.call(&put).await.map(drop)?)
+            }
+            Kind::Renew => self.renewals.as_mut().ok_or(ScenarioError::TaskLost)?.renew().await,
+            Kind::Lock => {
+                let key = self.connection.call(&v3lockpb::LockRequest { name, lease: 0 }).await?.key;
+                Ok(self.connection.call(&v3lockpb::UnlockRequest { key }).await.map(drop)?)
+            }
+        }
+    }
+
+    fn put(&mut self, key: Bytes) -> pb::PutRequest {
+        pb::PutRequest { key, value: self.values.pick_shared(&mut self.rng), ..Default::default() }
+    }
+
+    /// Writes `key` if it was last written at `revision`, and would read it otherwise, as Kubernetes does.
+    async fn write_if(&mut self, key: Bytes, revision: i64) -> Result<(), ScenarioError> {
+        use pb::request_op::Request::{RequestPut, RequestRange};
+        let compare = pb::Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            result: CompareResult::Equal.into(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Default::default()
+        };
+        let only = |request| vec![pb::RequestOp { request: Some(request) }];
+        let success = only(RequestPut(self.put(key.clone())));
+        let failure = only(RequestRange(pb::RangeRequest { key, ..Default::default() }));
+        let done = self.connection.call(&pb::TxnRequest { compare: vec![compare], success, failure }).await?;
+        self.revision = done.header.unwrap_or_default().revision;
+        promised(done.succeeded, "a key has changed that only one client writes")
+    }
+}
+
+impl Renewals {
+    async fn open(connection: &mut Connection, channel: Channel) -> Result<Self, ScenarioError> {
+        let id = connection.call(&pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await?.id;
+        let (requests, queue) = mpsc::channel(1);
+        // A server may wait for the first request before it answers at all.
+        requests.send(pb::LeaseKeepAliveRequest { id }).await.map_err(|_| ScenarioError::TaskLost)?;
+        let mut answers =
+            LeaseClient::new(channel).lease_keep_alive(ReceiverStream::new(queue)).await?.into_inner();
+        answers.message().await?;
+        Ok(Self { id, requests, answers })
+    }
+
+    async fn renew(&mut self) -> Result<(), ScenarioError> {
+        // A stream that has ended shows in its answers.
+        let _ = self.requests.send(pb::LeaseKeepAliveRequest { id: self.id }).await;
+        let answer = self.answers.message().await?;
+        promised(answer.is_some_and(|answer| answer.ttl > 0), "a lease or its stream has ended")
+    }
+}
+
+fn promised(is_kept: bool, otherwise: &str) -> Result<(), ScenarioError> {
+    if is_kept { Ok(()) } else { Err(ScenarioError::Wrong(otherwise.to_owned())) }
+}
