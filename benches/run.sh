@@ -11,7 +11,8 @@ what it started. The report goes to standard output, progress to standard error.
 
   --binary FILE        the kvorum binary (required)
   --bench FILE         the load generator [default: KVORUM bench]
-  --parts LIST         what to measure [default: matrix], of: matrix, load, restart, failover, snapshot
+  --parts LIST         what to measure [default: matrix], of: matrix, load, restart, failover,
+                       handover, snapshot
   --runs N             runs per cell of the matrix; medians are shown [default: 3]
   --duration SECONDS   length of a run [default: 10]
   --warmup SECONDS     before each run [default: 2]
@@ -21,7 +22,7 @@ what it started. The report goes to standard output, progress to standard error.
   --value-size BYTES   [default: 256]
   --load N             write N keys before all else and sample memory; implies the part "load"
   --snapshot-mib N     what the part "snapshot" writes first [default: 1024]
-  --rounds N           rounds of "restart" and "failover" [default: 5]
+  --rounds N           rounds of "restart", "failover" and "handover" [default: 5]
   --base-port PORT     first of three ports [default: 24101]
   --dir DIR            where the temporary folder is made [default: TMPDIR, else /tmp]
   --keep               keep the folder (data, logs, JSON results)
@@ -37,7 +38,7 @@ read_options '--load --snapshot-mib --rounds' "$@"
 [[ -n $PARTS ]] || { ((LOAD > 0)) && PARTS=load || PARTS=matrix; }
 if ((LOAD > 0)) && [[ ,$PARTS, != *,load,* ]]; then PARTS=load,$PARTS; fi
 ((LOAD > 0)) || LOAD=$KEYS
-only_parts matrix load restart failover snapshot
+only_parts matrix load restart failover handover snapshot
 COMMAND+=(--value-size "$VALUE_SIZE")
 
 endpoints() { echo "$(http 1),$(http 2),$(http 3)"; }
@@ -143,29 +144,38 @@ restart() {
     done
 }
 
-failover() {
-    echo
-    echo "### Kill -9 of the leader under load (64 writers, $ROUNDS rounds)"
-    echo
-    local round id gaps=() errors=0 file
+end_leaders() { # PART SIGNAL
+    local round id file
     for ((round = 1; round <= ROUNDS; round++)); do
-        file=$WORK/failover-$round.json
+        file=$WORK/$1-$round.json
         until_true 30 "a node leads" leader_known
-        log "failover, round $round of $ROUNDS"
-        bench_start "$file" --workload failover --clients 64 --keys "$KEYS" --duration 12 --timeline "$WORK/failover-$round.csv"
+        log "$1, round $round of $ROUNDS"
+        bench_start "$file" --workload failover --clients 64 --keys "$KEYS" --duration "$DURATION" --timeline "${file%.json}.csv"
         until_true 10 "writes flow" writes_flow
-        sleep 2
-        id=$(leader) || fail "no leader before the kill"
-        stop_node "$id" KILL
+        sleep "$WARMUP"
+        id=$(leader) || fail "no leader before the signal"
+        kill -0 "$BACKGROUND" || fail "the writers ended before the signal; raise --duration"
+        stop_node "$id" "$2"
         bench_wait
-        gaps+=("$(jq .writes.longest_gap_ms "$file")")
-        errors=$((errors + $(jq .errors.total "$file")))
         start_node "$id"
         until_true 120 "node $id is ready" ready "$id"
         until_true 120 "node $id has caught up" caught_up "$id"
     done
-    echo "Longest time without an acknowledged write: median $(printf '%s\n' "${gaps[@]}" | median | xargs printf '%.0f') ms; all: $(printf '%.0f ' "${gaps[@]}")ms. Failed requests: $errors."
+    echo
+    echo "### SIG$2 of the leader under load (64 writers, $ROUNDS rounds)"
+    echo
+    echo '| ms | median | all |'
+    echo '| --- | ---: | --- |'
+    rounds_row 'longest time without an acknowledged write' .writes.longest_gap_ms "$WORK/$1"-*.json
+    rounds_row 'slowest write' '.kinds[0].latency_us.max / 1000' "$WORK/$1"-*.json
+    echo
+    echo "Failed requests: $(jq -s 'map(.errors.total) | add' "$WORK/$1"-*.json)."
 }
+rounds_row() { # NAME JQ-PATH FILES...
+    printf '| %s | %.0f | %s |\n' "$1" "$(median_of "${@:2}")" "$(jq "$2 | round" "${@:3}" | sort -g | xargs)"
+}
+failover() { end_leaders failover KILL; }
+handover() { end_leaders handover TERM; }
 
 purged_past() { # INDEX: every live node has purged its log past it
     local id purged
