@@ -84,8 +84,8 @@ async fn a_leader_whose_process_is_gone_is_replaced_without_an_election_timeout(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn neither_closed_connections_nor_voters_that_are_refused_in_turn_depose_a_leader() {
-    let cluster = patient().with_links().form(3).await;
+async fn neither_closed_connections_nor_pauses_nor_voters_that_are_refused_in_turn_depose_a_leader() {
+    let mut cluster = patient().with_links().form(3).await;
     let leader = cluster.leader().await;
     let (doubter, term) = (cluster.other_than(leader), cluster.status(leader).await.term);
     let other = 6 - leader - doubter;
@@ -95,6 +95,13 @@ async fn neither_closed_connections_nor_voters_that_are_refused_in_turn_depose_a
         cluster.links.reset(leader, doubter);
         load.progress(20).await;
     }
+    // Its system still takes connections, and nobody answers on them.
+    cluster.node(leader).pause();
+    cluster.links.reset(leader, doubter);
+    cluster.links.reset(leader, other);
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    cluster.node(leader).resume();
+    load.progress(20).await;
     let doubts = |id| cluster.nodes[&id].log().contains("refuses new ones");
     assert!(!doubts(doubter) && !doubts(other));
 
