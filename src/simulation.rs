@@ -199,6 +199,11 @@ impl<F> Drop for Task<F> {
     }
 }
 
+/// A simulated node has one runtime.
+pub(crate) fn nearest(home: &Handle) -> Handle {
+    home.clone()
+}
+
 /// Starts tasks of a node.
 #[derive(Debug, Clone)]
 pub struct Handle {

@@ -5,9 +5,9 @@
 //! its tasks here.
 
 #[cfg(feature = "simulation")]
-pub(crate) use crate::simulation::{Handle, Runtime, rest, spawn, spawn_blocking, spawn_waiting};
+pub(crate) use crate::simulation::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
 #[cfg(not(feature = "simulation"))]
-pub(crate) use real::{Handle, Runtime, rest, spawn, spawn_blocking, spawn_waiting};
+pub(crate) use real::{Handle, Runtime, nearest, rest, spawn, spawn_blocking, spawn_waiting};
 
 #[cfg(not(feature = "simulation"))]
 mod real {
@@ -19,6 +19,11 @@ mod real {
     pub(crate) use tokio::task::{spawn, spawn_blocking};
 
     use tokio::task::JoinHandle;
+
+    /// The runtime of the calling thread, where a task begins without waking another; `home` if it has none.
+    pub(crate) fn nearest(home: &Handle) -> Handle {
+        Handle::try_current().unwrap_or_else(|_| home.clone())
+    }
 
     /// Runs work that blocks its thread now and waits for others now on a thread that may
     /// block.

@@ -33,7 +33,7 @@ impl Consensus {
                 ForwardResponse::Write { results, applied_index }
             }
             ForwardRequest::ReadIndex => {
-                let confirmed = self.read_index.get_as_leader().await;
+                let confirmed = self.read_index.get_for_peer().await;
                 // Only a leader that was confirmed knows who is a member.
                 let is_stranger = confirmed.is_ok() && self.is_stranger(sender);
                 ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { confirmed })

@@ -87,15 +87,7 @@ impl Consensus {
             node.patience(),
             Arc::clone(gate.memory()),
         );
-        let read_index = ReadIndex::new(
-            raft.clone(),
-            transport.clone(),
-            view.clone(),
-            runtime.clone(),
-            node.patience(),
-            config.raft.heartbeat_interval,
-            Arc::clone(&counters),
-        );
+        let read_index = ReadIndex::new(node, view.clone(), Arc::clone(&counters));
         let lookout = Lookout {
             node: data.node_id(),
             advertised: node.addrs.advertise.clone(),

@@ -5,7 +5,12 @@
 //! confirmations: while one is under way the next readers gather for the next
 //! one. They must not join the one under way, since it may have begun before a
 //! write that they have to see was acknowledged.
+//!
+//! A client's read that finds no round under way has one run on its own thread, because the way to Raft's
+//! thread and back would be a fifth of its time. All other rounds run on Raft's runtime, so that a busy
+//! thread holds other readers up for one round at most.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,10 +26,12 @@ use super::counters::ConsensusCounters;
 use super::forwarder::{to_forward_error, unless_deposed};
 use super::leadership::{Leadership, Unconfirmed};
 use super::view::View;
+use crate::local::LocalNode;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::Purpose;
-use crate::tasks::Handle;
+use crate::store::RocksLogStore;
+use crate::tasks::{self, Handle};
 use crate::{NodeId, Raft};
 
 /// Pause between looks whether followers have answered.
@@ -49,6 +56,15 @@ struct Queue {
     waiting: Vec<oneshot::Sender<Confirmation>>,
 }
 
+/// The thread on which a read waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// One that serves calls and never blocks, so others may wait for a round that runs there.
+    Front,
+    /// Any other.
+    Node,
+}
+
 /// Confirms reads; clones share it.
 #[derive(Clone)]
 pub(crate) struct ReadIndex {
@@ -57,6 +73,7 @@ pub(crate) struct ReadIndex {
 
 struct Inner {
     raft: Raft,
+    log: RocksLogStore,
     transport: Transport,
     leadership: Leadership,
     view: watch::Receiver<View>,
@@ -71,24 +88,42 @@ struct Inner {
     led: Mutex<Queue>,
 }
 
+/// The duty to confirm for those who wait. It passes to Raft's runtime when it is dropped, so also when the
+/// thread of a reader ends.
+struct Duty(ReadIndex, Which);
+
+impl Duty {
+    async fn one_round(self) {
+        self.0.let_gather(self.1).await;
+        self.0.round(self.1).await;
+    }
+}
+
+impl Drop for Duty {
+    fn drop(&mut self) {
+        let (this, which) = (self.0.clone(), self.1);
+        if !this.rests(which) {
+            self.0.inner.runtime.spawn(async move { this.serve(which).await });
+        }
+    }
+}
+
 impl ReadIndex {
     pub(super) fn new(
-        raft: Raft,
-        transport: Transport,
+        node: &LocalNode,
         view: watch::Receiver<View>,
-        runtime: Handle,
-        deadline: Duration,
-        heartbeat_interval: Duration,
         counters: Arc<ConsensusCounters>,
     ) -> Self {
+        let LocalNode { raft, log, transport, runtime, config, .. } = node;
         let inner = Inner {
-            raft,
+            raft: raft.clone(),
+            log: log.clone(),
             leadership: Leadership::new(transport.clone(), runtime.clone()),
-            transport,
+            transport: transport.clone(),
             view,
-            runtime,
-            deadline,
-            lately: lately(heartbeat_interval),
+            runtime: runtime.clone(),
+            deadline: node.patience(),
+            lately: lately(config.raft.heartbeat_interval),
             counters,
             own: Mutex::default(),
             led: Mutex::default(),
@@ -97,28 +132,33 @@ impl ReadIndex {
     }
 
     /// The index that a read which begins now must have applied.
-    pub(crate) async fn get(&self) -> Confirmation {
-        let view = self.inner.view.borrow().leader_addr();
-        match view {
-            Some((leader, _)) if leader == self.inner.transport.node_id() => self.get_as_leader().await,
-            _ => self.join(Which::Own).await,
-        }
+    pub(crate) async fn get(&self, reader: Reader) -> Confirmation {
+        let leads = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
+        self.join(if leads { Which::Led } else { Which::Own }, reader).await
     }
 
-    /// The same, answered only if this node leads; what peers ask for.
+    /// The same, answered only if this node leads.
     pub(crate) async fn get_as_leader(&self) -> Confirmation {
-        self.join(Which::Led).await
+        self.join(Which::Led, Reader::Node).await
     }
 
-    async fn join(&self, which: Which) -> Confirmation {
+    /// The same for a peer.
+    pub(super) async fn get_for_peer(&self) -> Confirmation {
+        self.join(Which::Led, Reader::Front).await
+    }
+
+    async fn join(&self, which: Which, reader: Reader) -> Confirmation {
         let (sender, receiver) = oneshot::channel();
-        {
+        let was_busy = {
             let mut queue = self.queue(which).lock();
             queue.waiting.push(sender);
-            if !queue.busy {
-                queue.busy = true;
-                let this = self.clone();
-                self.inner.runtime.spawn(async move { this.serve(which).await });
+            mem::replace(&mut queue.busy, true)
+        };
+        if !was_busy {
+            let duty = Duty(self.clone(), which);
+            match reader {
+                Reader::Front => drop(tasks::nearest(&self.inner.runtime).spawn(duty.one_round())),
+                Reader::Node => drop(duty),
             }
         }
         receiver.await.unwrap_or_else(|_| Err(ForwardError::Unavailable("the node is stopping".to_owned())))
@@ -135,29 +175,37 @@ impl ReadIndex {
     async fn serve(&self, which: Which) {
         loop {
             self.let_gather(which).await;
-            let waiting = {
-                let mut queue = self.queue(which).lock();
-                if queue.waiting.is_empty() {
-                    queue.busy = false;
-                    return;
-                }
-                std::mem::take(&mut queue.waiting)
-            };
-            let (counters, begun) = (&self.inner.counters, Instant::now());
-            counters.read_index_rounds.increment();
-            let answer = match which {
-                Which::Own => self.ask_leader().await,
-                Which::Led => self.confirm().await,
-            };
-            if begun.elapsed() > SLOW {
-                counters.read_index_slow.increment();
+            if self.rests(which) {
+                return;
             }
-            if answer.is_err() {
-                counters.read_index_failed.increment();
-            }
-            for reader in waiting {
-                let _ = reader.send(answer.clone());
-            }
+            self.round(which).await;
+        }
+    }
+
+    /// Ends the confirming if nobody waits, and tells whether it did.
+    fn rests(&self, which: Which) -> bool {
+        let mut queue = self.queue(which).lock();
+        queue.busy = !queue.waiting.is_empty();
+        !queue.busy
+    }
+
+    /// Confirms once, for all who wait.
+    async fn round(&self, which: Which) {
+        let waiting = mem::take(&mut self.queue(which).lock().waiting);
+        let (counters, begun) = (&self.inner.counters, Instant::now());
+        counters.read_index_rounds.increment();
+        let answer = match which {
+            Which::Own => self.ask_leader().await,
+            Which::Led => self.confirm().await,
+        };
+        if begun.elapsed() > SLOW {
+            counters.read_index_slow.increment();
+        }
+        if answer.is_err() {
+            counters.read_index_failed.increment();
+        }
+        for reader in waiting {
+            let _ = reader.send(answer.clone());
         }
     }
 
@@ -205,6 +253,9 @@ impl ReadIndex {
     /// Openraft answers if a majority has followed not long ago, and waits for it
     /// otherwise; that is no proof, but a reason not to ask.
     async fn committed(&self, until: Instant) -> Confirmation {
+        if let Some(index) = self.idle_end() {
+            return Ok(index);
+        }
         let recently_followed = LinearizerOption::new(None, true);
         let taking = self.inner.raft.get_read_linearizer(recently_followed);
         match tokio::time::timeout_at(until, taking).await {
@@ -222,6 +273,18 @@ impl ReadIndex {
                 self.inner.deadline
             ))),
         }
+    }
+
+    /// The end of the log, if this node leads, a majority has followed it lately, and it has applied all of its
+    /// log. A leader's log has all that is committed, so Raft need not be woken to tell how much that is.
+    fn idle_end(&self) -> Option<u64> {
+        self.committed_lately().ok()?;
+        let end = self.inner.log.end()?.index;
+        let voted = self.inner.log.vote()?.leader_id;
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        // The round takes its vote and its voters from the metrics, so they must not lag behind the log.
+        (metrics.vote.leader_id == voted && metrics.last_applied?.index == end).then_some(end)
     }
 
     async fn ask_leader(&self) -> Confirmation {
@@ -288,8 +351,15 @@ impl ReadIndex {
     async fn ask_for(&self, request: &ForwardRequest, leader: NodeId, addr: &str) -> Confirmation {
         let body = request.encode();
         let transport = &self.inner.transport;
-        let call =
-            transport.call_as(Purpose::Forward, leader, addr, "/forward", FORWARD, body, self.inner.deadline);
+        let call = transport.call_as(
+            Purpose::Confirmation,
+            leader,
+            addr,
+            "/forward",
+            FORWARD,
+            body,
+            self.inner.deadline,
+        );
         let Some(answer) = unless_deposed(self.inner.view.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };

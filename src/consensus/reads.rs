@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::Consensus;
 use super::consistency::Consistency;
+use super::read_index::Reader;
 use super::readiness::{Contact, PATIENCE};
 use crate::deadline::Deadline;
 use crate::error::Error;
@@ -13,6 +14,16 @@ use crate::openraft_network::forward::ForwardError;
 impl Consensus {
     /// Waits until the local state is as recent as `consistency` demands.
     pub(crate) async fn wait_for(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
+        self.wait_on(Reader::Node, consistency, deadline).await
+    }
+
+    /// The same, for a `reader` that may be a front.
+    pub(crate) async fn wait_on(
+        &self,
+        reader: Reader,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
         match consistency {
             Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
             Consistency::Local => {
@@ -27,7 +38,7 @@ impl Consensus {
                 // Confirming has no effect, so an attempt whose fate is unknown
                 // may be repeated, unlike a write's.
                 let confirm = || async {
-                    self.read_index.get().await.map_err(|error| match error {
+                    self.read_index.get(reader).await.map_err(|error| match error {
                         ForwardError::Unknown(reason) => ForwardError::Unavailable(reason),
                         other @ (ForwardError::NotLeader { .. }
                         | ForwardError::NotMember

@@ -21,6 +21,7 @@ use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
+use crate::consensus::read_index::Reader;
 use crate::deadline::Deadline;
 use crate::edge::refusals::Refusals;
 use crate::error::Error;
@@ -93,7 +94,7 @@ impl Leases {
             return None;
         }
         let deadline = Deadline::after(CONFIRMATION);
-        let index = timeout_at(deadline.at, self.consensus.read_index.get()).await.ok()?.ok()?;
+        let index = timeout_at(deadline.at, self.consensus.read_index.get(Reader::Front)).await.ok()?.ok()?;
         self.consensus.wait_applied(index, deadline).await.ok()?;
         // Before the leases: they lived at this revision.
         let revision = self.node.revision();

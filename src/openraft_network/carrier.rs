@@ -31,6 +31,7 @@ mod real {
     use std::future::Future;
     use std::io;
     use std::pin::Pin;
+    use std::sync::Arc;
     use std::task::{Context, Poll};
     use std::time::Duration;
 
@@ -41,8 +42,9 @@ mod real {
     use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
     use hyper_util::rt::{TokioIo, TokioTimer};
     use kvorum_tls::{ConnectError, Connector, Stream, refused_certificate};
+    use parking_lot::Mutex;
     use tokio::net::TcpStream;
-    use tokio::runtime::Handle;
+    use tokio::runtime::{self, Handle};
     use tokio::task::JoinSet;
     use tower_service::Service;
 
@@ -54,17 +56,25 @@ mod real {
     /// here before it is closed there.
     const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+    /// Runtimes that may have a pool of their own. Peers have only so many places for connections, so
+    /// further ones ask by the pool of heartbeats.
+    const MAX_NEARBY: usize = 6;
+
     /// The body of an answer.
     pub type AnswerBody = hyper::body::Incoming;
+
+    type Pool = Client<Dialer, PeerBody>;
 
     /// A pool of connections for each purpose.
     #[derive(Debug)]
     pub struct Carrier {
-        append: Client<Dialer, PeerBody>,
-        heartbeat: Client<Dialer, PeerBody>,
-        confirmation: Client<Dialer, PeerBody>,
-        snapshot: Client<Dialer, PeerBody>,
-        forward: Client<Dialer, PeerBody>,
+        append: Pool,
+        heartbeat: Pool,
+        /// The pools for confirmations, each on the runtime that asks.
+        nearby: Mutex<Vec<(runtime::Id, Arc<Pool>)>>,
+        connector: Connector,
+        snapshot: Pool,
+        forward: Pool,
     }
 
     impl Default for Carrier {
@@ -84,10 +94,20 @@ mod real {
             Self {
                 append: client(),
                 heartbeat: client(),
-                confirmation: client(),
+                nearby: Mutex::default(),
+                connector: connector.clone(),
                 snapshot: client(),
                 forward: client(),
             }
+        }
+
+        /// The pool of the current runtime, unless too many others have one.
+        fn nearby(&self) -> Option<Arc<Pool>> {
+            let (here, mut pools) = (Handle::current().id(), self.nearby.lock());
+            if pools.len() < MAX_NEARBY && pools.iter().all(|(runtime, _)| *runtime != here) {
+                pools.push((here, Arc::new(new_client(self.connector.clone()))));
+            }
+            pools.iter().find(|(runtime, _)| *runtime == here).map(|(_, pool)| Arc::clone(pool))
         }
 
         /// Sends a request and returns once the head of the answer is here.
@@ -96,10 +116,11 @@ mod real {
             purpose: Purpose,
             request: Request<PeerBody>,
         ) -> Result<Response<AnswerBody>, Lost> {
+            let nearby = if purpose == Purpose::Confirmation { self.nearby() } else { None };
             let client = match purpose {
                 Purpose::Append => &self.append,
                 Purpose::Heartbeat => &self.heartbeat,
-                Purpose::Confirmation => &self.confirmation,
+                Purpose::Confirmation => nearby.as_deref().unwrap_or(&self.heartbeat),
                 Purpose::Snapshot => &self.snapshot,
                 Purpose::Forward => &self.forward,
             };
@@ -118,7 +139,7 @@ mod real {
         }
     }
 
-    fn new_client(connector: Connector) -> Client<Dialer, PeerBody> {
+    fn new_client(connector: Connector) -> Pool {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -130,7 +151,7 @@ mod real {
             .build(Dialer { tcp, connector, home })
     }
 
-    /// The runtime of all connections. One that was made on a client's thread would be pooled, and each of
+    /// The runtime of a pool's connections. One that was made on a client's thread would be pooled, and each of
     /// Raft's messages on it would wake that thread and wait for it.
     #[derive(Debug, Clone)]
     struct Home(Handle);

@@ -56,7 +56,7 @@ pub enum Purpose {
     Append,
     /// Heartbeats, votes and leader transfer: small and urgent.
     Heartbeat,
-    /// The leader's question whether it still leads, which reads wait for.
+    /// Questions that reads wait for: whether the leader still leads, and what it has committed.
     Confirmation,
     /// Snapshots.
     Snapshot,
@@ -373,7 +373,7 @@ impl Transport {
         if let Some(own) = inner.addr.get().filter(|_| purpose == Purpose::Append) {
             request = request.header(HEADER_ADDR, own);
         }
-        if purpose == Purpose::Confirmation {
+        if purpose == Purpose::Confirmation && path == "/append" {
             request = request.header(HEADER_CONFIRM, "1");
         }
         // The node that is greeted is not known yet, and is shown no key.
@@ -475,7 +475,7 @@ impl Transport {
                 })?;
             let body = body.to_bytes();
             counted.received(body.len());
-            if matches!(purpose, Purpose::Heartbeat | Purpose::Confirmation) {
+            if purpose == Purpose::Heartbeat || (purpose == Purpose::Confirmation && path == "/append") {
                 counted.round_trips().observe(begun.elapsed());
             }
             Ok(body)

@@ -88,6 +88,18 @@ fn a_renewal_goes_through_the_log_only_if_it_changes_something() {
 }
 
 #[test]
+fn reads_go_on_after_the_runtime_of_a_reader_has_ended_in_its_round() {
+    let node = alone();
+    let caller = node.anyone();
+    node.run(caller.write(Command::put("k", "v"))).unwrap();
+    let read = || caller.read(RangeRequest::of(KeyRange::One("k".into())), Consistency::Linearizable);
+    let brief = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let begun = brief.block_on(async { futures_util::FutureExt::now_or_never(read()) });
+    drop((begun, brief));
+    assert_eq!(node.run(read()).unwrap().1.items.len(), 1);
+}
+
+#[test]
 fn a_leader_that_restarts_leads_in_a_new_term() {
     let folder = tempfile::tempdir().unwrap();
     let kept = |config: &mut Config| config.data_dir = folder.path().join("data");

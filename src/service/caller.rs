@@ -52,6 +52,7 @@ use crate::access::{AccessRefusal, Author, Request, Rules};
 use crate::command::{Command, NAMED_LEVEL, Txn, Write};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
+use crate::consensus::read_index::Reader;
 use crate::deadline::Deadline;
 use crate::edge::bound::Bound;
 use crate::edge::client::Client;
@@ -600,7 +601,7 @@ impl Caller {
     /// Waits until this node's state is as recent as `consistency` demands. Strangers are not told why it is
     /// not.
     async fn catch_up(&self, consistency: Consistency, deadline: Deadline) -> Result<(), Error> {
-        self.service.consensus.wait_for(consistency, deadline).await.map_err(|error| {
+        self.service.consensus.wait_on(Reader::Front, consistency, deadline).await.map_err(|error| {
             let rules = self.service.node.store.rules();
             let is_known = match self.author(&rules) {
                 Ok(Author::User { name, at }) => rules.recognizes(&name, at),
