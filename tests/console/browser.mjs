@@ -54,6 +54,20 @@ async function serveFiles(page) {
   await devtools.send('Fetch.enable', { patterns: [{ urlPattern: '*/console/*', requestStage: 'Response' }] });
 }
 
+// dropOldToasts runs in the page, and takes the toasts away at each click and key. A toast stays for seconds, and its
+// "Saved" would else pass for the answer to the next step.
+function dropOldToasts() {
+  const drop = () => document.querySelectorAll('.toasts > *').forEach((toast) => toast.remove());
+  for (const input of ['click', 'keydown']) window.addEventListener(input, drop, { capture: true });
+}
+
+// delayCalls runs in the page, and holds each of its calls back for up to that many milliseconds. A test that does not
+// wait for what it then asserts fails by it, as it would on a busy machine.
+function delayCalls(most) {
+  const send = window.fetch;
+  window.fetch = (...call) => new Promise((resolve) => setTimeout(resolve, Math.random() * most)).then(() => send(...call));
+}
+
 // visit opens the console of a node at a place, `#/keys/a`, in a browser that has never seen it, and has `act` use it. It
 // fails on all that the browser complains of, but for what `expects` matches. `before` is run in the page before its own
 // scripts.
@@ -78,6 +92,8 @@ export async function visit(cluster, place, act, {
     await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: scheme }]);
     await page.setViewport(viewport);
     if (process.env.CONSOLE_FILES) await serveFiles(page);
+    await page.evaluateOnNewDocument(dropOldToasts);
+    if (process.env.CONSOLE_DELAY_MS) await page.evaluateOnNewDocument(delayCalls, Number(process.env.CONSOLE_DELAY_MS));
     if (before) await page.evaluateOnNewDocument(before);
     await page.goto(`${cluster.origin(node)}/console/${place}`);
     await act(page);

@@ -6,6 +6,7 @@
 #
 # NAME is that of a part, such as `keys`, and all are run unless one is given. CONSOLE_BASE_PORT is the port of loopback
 # below six that the nodes have. CONSOLE_FILES=1 takes the files of console/ from the repository instead of BINARY's.
+# CONSOLE_DELAY_MS=400 holds each call of the page back for up to that long, and so finds tests that do not wait.
 # ETCD_KEEP_WORK=1 leaves a picture of each page that failed.
 set -euo pipefail
 
