@@ -22,6 +22,9 @@ const edit = async (page, value) => {
   await press(page, 'Save');
 };
 
+// showsValue waits for the key's value itself: the same word may stand in a toast or on a button.
+const showsValue = (page, value) => until(`the value is ${value}`, async () => (await textOf(page, '.value').catch(() => null)) === value);
+
 test('nobody overwrites unseen what another client has written', () => visit(cluster, '#/keys/shared', async (page) => {
   await sees(page, 'This key does not exist');
   await allowWriting(page);
@@ -48,7 +51,7 @@ test('nobody overwrites unseen what another client has written', () => visit(clu
   assert.equal(await cluster.get('shared'), 'theirs again');
   await press(page, 'Keep theirs');
   await misses(page, 'Somebody else');
-  await until('the page shows what stayed', async () => (await textOf(page, '.value')) === 'theirs again');
+  await showsValue(page, 'theirs again');
 
   await press(page, 'Edit');
   await fill(page, 'textarea', 'mine at last');
@@ -69,13 +72,15 @@ test('a key is created only if there is none, and deleted only as it was seen', 
   await press(page, 'Save');
   await sees(page, 'Somebody else has changed this key', 'theirs');
   await press(page, 'Keep theirs');
-  await until('the page is at the key', async () => (await textOf(page)).includes('theirs') && page.url().endsWith('#/keys/new/key'));
+  await showsValue(page, 'theirs');
+  assert.ok(page.url().endsWith('#/keys/new/key'));
 
   await cluster.put('new/key', 'changed');
   await press(page, 'Delete');
   await sees(page, 'Delete new/key?');
   await page.locator('dialog button.bad').click();
-  await sees(page, 'Somebody else has changed this key', 'changed');
+  await sees(page, 'Somebody else has changed this key');
+  await showsValue(page, 'changed');
   assert.equal(await cluster.get('new/key'), 'changed');
   await press(page, 'Delete');
   await page.locator('dialog button.bad').click();
