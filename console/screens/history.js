@@ -1,5 +1,4 @@
-// The versions of a key, and two of them side by side. Either can be put back, if nobody has changed the key since.
-// Without a key, the screen has the past of many (`undo.js`).
+// A key's versions, two side by side. Either can be put back if the key is unchanged. Without a key: `undo.js`.
 
 import { changes, nameOf, session, shown } from '../api.js';
 import { button, field, h, head, input, link, time, toast, update } from '../dom.js';
@@ -19,7 +18,7 @@ const titleOf = ({ revision, type, version, time_ms: ms }) =>
   `${t('revision', { revision })} · ${t(type === 'delete' ? 'deleted' : version === 1 ? 'created' : 'changed')}${ms ? ` · ${time(ms)}` : ''}`;
 
 export function show(place, { root, title, signal, keys }) {
-  // The versions that are listed, the newest first, the two that are compared, and what these two hold.
+  // The listed versions, newest first, the two that are compared, and their values.
   let [name, versions, now, old, held] = [];
   const search = input({ type: 'search', onchange: () => location.assign(link('history', nameOf(search.value))) });
   // Ends the work for an address once there is another.
@@ -62,6 +61,8 @@ export function show(place, { root, title, signal, keys }) {
     [now, old] = [version, other === undefined ? versions[versions.indexOf(version) + 1] : other];
     const chosen = [old, now];
     draw();
+    // Its buttons restore the versions chosen before.
+    both.querySelector('.diff')?.setAttribute('inert', '');
     // The last version up to a revision is that of this revision, also if it is compacted since.
     const values = await Promise.all(chosen.map(async (one) =>
       one && (held.get(one) ?? (await read(`limit=1&before=${one.revision + 1}`))?.versions[0])));
@@ -72,7 +73,7 @@ export function show(place, { root, title, signal, keys }) {
 
   function compareBoth() {
     if (!held.has(now)) return;
-    // Parts of a comparison come later, so it is never mixed with another one.
+    // Its parts come later and must not mix with another's.
     both.replaceChildren(compare(...[old, now].map((version) => {
       const bytes = bytesAt(held.get(version) || undefined);
       return [session.writing && bytes && version !== versions[0]

@@ -129,6 +129,26 @@ test('an earlier version is put back, if nobody has changed the key since', asyn
   }, { expects });
 });
 
+test('no version is restored while the list names another one', async () => {
+  for (const value of ['first', 'second', 'third']) await cluster.put('chosen', value);
+  await visit(cluster, '#/history/chosen', async (page) => {
+    await allowWriting(page);
+    await sees(page, 'second', 'Restore this version');
+    // The values of the next choice are held back.
+    await page.evaluate(() => {
+      const [send, { promise, resolve }] = [window.fetch, Promise.withResolvers()];
+      Object.assign(window, { goOn: resolve, fetch: (...call) => promise.then(() => send(...call)) });
+    });
+    await page.focus('select[size]');
+    await page.keyboard.press('End');
+    assert.equal(await page.$('::-p-aria([name="Restore this version"])'), null);
+    await page.evaluate(() => window.goOn());
+    await press(page, 'Restore this version');
+    await sees(page, 'Saved');
+    assert.equal(await cluster.get('chosen'), 'first');
+  });
+});
+
 test('keys and values that try to be markup stay text', async () => {
   const attacks = ['<img src=x onerror=hit()>', '"><script>hit()</script>', '</pre><svg onload=hit()>', '{{hit()}}', "javascript:hit()//'"];
   for (const attack of attacks) {
