@@ -6,8 +6,8 @@
 //!
 //! Three things hold whatever happens to calls, nodes and leases:
 //!
-//! 1. A turn is told only after a linearizable read has found the contender's key, and no older
-//!    one. Ages are revisions of creation, so no key can come in before another.
+//! 1. A turn is told only after a read that includes the call's write has found the contender's key,
+//!    and no older one. Ages are revisions of creation, so no key can come in before another.
 //! 2. A call whose client is gone takes its key away, unless somebody may have been told that
 //!    the key has the turn. Several calls may contend with one lease; each writes the key anew
 //!    and answers for it from then on, and the earlier ones leave it alone.
@@ -205,16 +205,14 @@ impl QueuePosition {
     /// Waits for the turn.
     async fn turn(&self, caller: &Caller, waiting: Option<&Waiting>) -> Result<Turn, Status> {
         // This node has applied the write, so its own state is one that was the newest during this call.
-        if let Ok(Standing::First { revision }) = self.look(caller, Consistency::Local).await {
-            return Ok(self.at(revision));
-        }
-        if let Some(waiting) = waiting {
-            waiting.begin()?;
-        }
+        let mut consistency = Consistency::Local;
         loop {
-            match self.look(caller, Consistency::Linearizable).await {
+            match self.look(caller, consistency).await {
                 Ok(Standing::First { revision }) => return Ok(self.at(revision)),
                 Ok(Standing::Behind { revision, before }) => {
+                    // Only here, or a free lock would be refused for those who wait for others.
+                    waiting.map_or(Ok(()), Waiting::begin)?;
+                    consistency = Consistency::Linearizable;
                     self.change(caller, revision, before).await?;
                 }
                 Ok(Standing::Lost) => return Err(Status::unknown(self.lost)),
@@ -394,7 +392,52 @@ pub(super) fn is_passing(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
+    use parking_lot::{Mutex, RwLock};
+    use tokio::sync::watch;
+
     use super::*;
+    use crate::edge::inflight::Holder;
+    use crate::etcd_api::waiting;
+    use crate::replica::testing::{NOWHERE, Node};
+
+    #[test]
+    fn a_free_lock_is_not_refused_while_scans_and_waiting_calls_fill_their_places() {
+        let node = Node::start_alone(NOWHERE, |config| config.limits.max_inflight_requests = 4);
+        let (service, caller) = (&node.replica.service, node.anyone());
+        let contender = Contender { name: "n".into(), lease: 0, value: Bytes::new(), lost: "" };
+        let place = node.run(QueuePosition::take(&caller, contender)).unwrap();
+
+        let _others: Vec<_> = std::iter::from_fn(|| service.gate.waiting.take()).collect();
+        let standing = Arc::new(Mutex::new(waiting::Standing::InFlight { _place: None }));
+        let (_open, closed) = watch::channel(false);
+        let (gate, standing) = (Arc::clone(&service.gate), Arc::downgrade(&standing));
+        let waiting = Waiting { standing, gate, connection: None, closed, visit: None };
+
+        let disk = Arc::new(RwLock::new(()));
+        let stall = disk.write();
+        let scan = |_| {
+            let disk = Arc::clone(&disk);
+            service.node.scan(Holder::default(), service.node.deadline(), move |_, _| {
+                drop(disk.read());
+                Ok(())
+            })
+        };
+        let caller = caller.within(RETRY / 10);
+        node.run(async {
+            // Scans that have begun keep their places until the disk goes on.
+            assert!(join_all((0..100).map(scan)).now_or_never().is_none());
+            let mut turn = pin!(place.turn(&caller, Some(&waiting)));
+            let early = tokio::time::timeout(RETRY, &mut turn).await;
+            assert!(early.is_err(), "{:?}", early.map(Result::err));
+            drop(stall);
+            assert_eq!(turn.await.unwrap().key, place.key);
+        });
+    }
 
     #[test]
     fn a_key_carries_its_lease_in_hexadecimal_digits() {
