@@ -434,7 +434,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let failed = runtime.block_on(async {
             let panicked =
-                node.service.node.raft.with_raft_state(|_| -> u64 { panic!("as a bug would") }).await;
+                crate::raft_types::look_at(&node.service.node.raft, |_| -> u64 { panic!("as a bug would") })
+                    .await;
             assert!(panicked.is_err());
             tokio::time::timeout(Duration::from_secs(30), node.failed()).await
         });

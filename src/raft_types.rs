@@ -3,7 +3,9 @@
 //! It knows nodes by number and address, and commands and outcomes only as what
 //! enters the log and what comes out of it.
 
-use openraft::alias;
+use openraft::errors::Fatal;
+use openraft::storage::RaftStateMachine;
+use openraft::{RaftState, alias};
 use serde::{Deserialize, Serialize};
 
 use crate::{command, tasks};
@@ -41,3 +43,19 @@ pub type Membership = openraft::Membership<NodeId, Member>;
 pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// What a snapshot covers.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+
+/// Runs `look` between two steps of Raft, and answers what it has found.
+///
+/// # Errors
+/// When Raft has stopped.
+///
+/// # Cancel safety
+/// May be dropped. Openraft's own `with_raft_state` logs an error then, which would alarm an operator for nothing.
+pub(crate) async fn look_at<T: Send + 'static>(
+    raft: &openraft::Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
+    look: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+) -> Result<T, Fatal<TypeConfig>> {
+    let (answer, found) = tokio::sync::oneshot::channel();
+    raft.external_request(move |state| drop(answer.send(look(state)))).await?;
+    found.await.map_err(|_| Fatal::Stopped)
+}

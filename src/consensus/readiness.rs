@@ -28,6 +28,7 @@ use super::read_index::ReadIndex;
 use super::view::{View, why_no_leader};
 use crate::error::Error;
 use crate::openraft_network::forward::ForwardError;
+use crate::raft_types::look_at;
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, Vote};
 
@@ -294,7 +295,7 @@ impl Lookout {
             return true;
         }
         // Openraft notes with the vote when its leader last spoke.
-        let asking = self.raft.with_raft_state(openraft::RaftState::vote_last_modified);
+        let asking = look_at(&self.raft, openraft::RaftState::vote_last_modified);
         match tokio::time::timeout(PATIENCE, asking).await {
             Ok(Ok(heard)) => {
                 // Before this node started it heard nothing.

@@ -19,6 +19,7 @@ use super::view::View;
 use crate::openraft_network::Transport;
 use crate::openraft_network::suffrage::Suffrage;
 use crate::openraft_network::transport::{ANY_NODE, Knock};
+use crate::raft_types::look_at;
 use crate::{Raft, Vote};
 
 /// How often a leader is called that neither answers nor refuses. A process that ends closes its connections
@@ -94,7 +95,7 @@ impl Vigil {
             self.transport.contacts().note_doubt();
             sleep(Duration::from_millis(1 + getrandom::u64().unwrap_or(0) % LONGEST_WAIT_MS)).await;
             // The view is a little behind, and another round would disturb an election that has begun.
-            let is_unchanged = self.raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
+            let is_unchanged = look_at(&self.raft, move |state| *state.vote_ref() == vote).await;
             if !matches!(is_unchanged, Ok(true)) || !self.suffrage.stands() {
                 return;
             }

@@ -27,6 +27,7 @@ use super::suffrage::Suffrage;
 use super::traffic::Exchange;
 use super::transport::Transport;
 use super::wire::{Encoding, FrameDecoder, Message, WireError};
+use crate::raft_types::look_at;
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
@@ -396,7 +397,7 @@ impl Inbound {
         if contacts.since_doubt().is_none() {
             return Ok(None);
         }
-        let asking = self.inner.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified()));
+        let asking = look_at(&self.inner.raft, |state| (*state.vote_ref(), state.vote_last_modified()));
         let (vote, heard) = asking.await.map_err(stopped)?;
         let lease = Duration::from_millis(self.inner.raft.config().election_timeout_max);
         let silence = heard.map_or(Duration::MAX, |heard| heard.elapsed());

@@ -235,7 +235,7 @@ impl Fixture {
         let (stopping, stopped) = sync_channel(1);
         let raft = self.node.replica.raft.clone();
         let holding = async move {
-            raft.with_raft_state(move |_| {
+            crate::raft_types::look_at(&raft, move |_| {
                 stopping.send(()).unwrap();
                 // It ends when the other side is dropped.
                 let _ = held.recv();

@@ -26,7 +26,7 @@ fn hold_writes(node: &Node) -> SyncSender<()> {
     let (stopping, stopped) = sync_channel(1);
     let raft = node.replica.raft.clone();
     node.runtime.spawn(async move {
-        raft.with_raft_state(move |_| {
+        crate::raft_types::look_at(&raft, move |_| {
             stopping.send(()).unwrap();
             // It ends when the other side is dropped.
             let _ = held.recv();
