@@ -24,6 +24,7 @@ use crate::edge::inflight::Holder;
 use crate::error::Error;
 use crate::mvcc::{Meter, ReadError, Store};
 use crate::openraft_network::{Suffrage, Transport};
+use crate::raft_types::look_at;
 use crate::store::data_dir::DataDir;
 use crate::store::{RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
@@ -122,8 +123,11 @@ impl LocalNode {
     /// # Errors
     /// When Raft has stopped.
     pub(crate) async fn is_initialized(&self) -> Result<bool, Error> {
-        let initialized = self.raft.is_initialized().await;
-        Ok(initialized.map_err(|fatal| self.internal(fatal))? && !self.data.refounds())
+        // As Openraft decides it: an entry, or a vote in some term.
+        let initialized = look_at(&self.raft, |state| {
+            state.log_ids.last().is_some() || state.vote_ref().leader_id.term > 0
+        });
+        Ok(initialized.await.map_err(|fatal| self.internal(fatal))? && !self.data.refounds())
     }
 
     /// Refuses what would pass this node's state off as its cluster's while it has none of that yet.

@@ -23,6 +23,25 @@ fn alone() -> Node {
 }
 
 #[test]
+fn a_question_to_raft_that_is_given_up_logs_no_error() {
+    // For all threads, since Raft has its own.
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let errors = tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR);
+    tracing::subscriber::set_global_default(errors.with_writer(log.reopen().unwrap()).finish()).unwrap();
+    let node = alone();
+    let local = &node.replica.members.node;
+    node.run(async {
+        let (go_on, held) = std::sync::mpsc::sync_channel::<()>(0);
+        local.raft.external_request(move |_| assert!(held.recv().is_err())).await.unwrap();
+        assert!(tokio::time::timeout(Duration::ZERO, local.is_initialized()).await.is_err());
+        drop(go_on);
+        assert!(local.is_initialized().await.unwrap());
+    });
+    let logged = std::fs::read_to_string(log.path()).unwrap();
+    assert!(!logged.contains("tx send error"), "{logged}");
+}
+
+#[test]
 fn a_cluster_is_founded_once_a_majority_knows_its_members() {
     let Replica { store, service, .. } = &alone().replica;
     assert!(store.has_member(1) && service.is_leader());
