@@ -46,10 +46,13 @@ use crate::error::Error;
 use crate::local::LocalNode;
 use crate::openraft_network::forward::ForwardError;
 
-/// The first pause before asking again when nothing new is known of the leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The first pause before asking again when nothing new is known of the leader. It is short because a
+/// new leader refuses writes until a majority has answered it once, which the view does not show.
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// The longest one.
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_millis(320);
+/// The pause before a write of the node's own, whose fate is unknown, is proposed again.
+const REPEAT_PAUSE: Duration = Duration::from_millis(20);
 
 /// The ways to a cluster for a node that has no list.
 const INIT: &str = "`kvorum init` (POST /init) makes a cluster of it, and `kvorum member add` adds it to one";
@@ -194,8 +197,8 @@ impl Consensus {
         let proposal = Command::of(write).encode();
         loop {
             match self.commit(&proposal, deadline).await {
-                Err(Error::Unknown { .. }) if is_repeated && Instant::now() + RETRY_PAUSE < deadline.at => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                Err(Error::Unknown { .. }) if is_repeated && Instant::now() + REPEAT_PAUSE < deadline.at => {
+                    tokio::time::sleep(REPEAT_PAUSE).await;
                 }
                 committed => return committed,
             }
@@ -325,11 +328,11 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut pause = RETRY_PAUSE;
         let mut pauses = Vec::new();
-        for _ in 0..6 {
+        for _ in 0..11 {
             pauses.push(pause.as_millis());
             pause = wait_to_retry(&mut view, pause, deadline).await.unwrap();
         }
-        assert_eq!(pauses, [20, 40, 80, 160, 320, 320]);
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 320, 320]);
         sender.send(View { leader: Some(2), ..first }).unwrap();
         let begun = Instant::now();
         assert_eq!(wait_to_retry(&mut view, Duration::from_secs(60), deadline).await, Some(RETRY_PAUSE));
