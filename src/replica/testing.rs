@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -11,6 +12,7 @@ use super::{Addrs, Replica, start_replica};
 use crate::config::Config;
 use crate::edge::inflight::InflightBytes;
 use crate::openraft_network::Carrier;
+use crate::raft_types::look_at;
 use crate::service::{Caller, Credentials};
 use crate::store::FatalHook;
 use crate::store::data_dir::DataDir;
@@ -82,6 +84,24 @@ impl Node {
     /// Waits for `work` while the node's threads go on.
     pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
+    }
+
+    /// Lets Raft stand still until the answer is dropped.
+    pub(crate) fn hold_raft(&self) -> SyncSender<()> {
+        let (go_on, held) = sync_channel(1);
+        let (stopping, stopped) = sync_channel(1);
+        let raft = self.replica.raft.clone();
+        let holding = async move {
+            look_at(&raft, move |_| {
+                stopping.send(()).unwrap();
+                // It ends when the other side is dropped.
+                let _ = held.recv();
+            })
+            .await
+        };
+        self.runtime.spawn(holding);
+        stopped.recv().unwrap();
+        go_on
     }
 }
 

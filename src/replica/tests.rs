@@ -30,9 +30,8 @@ fn a_question_to_raft_that_is_given_up_logs_no_error() {
     tracing::subscriber::set_global_default(errors.with_writer(log.reopen().unwrap()).finish()).unwrap();
     let node = alone();
     let local = &node.replica.members.node;
+    let go_on = node.hold_raft();
     node.run(async {
-        let (go_on, held) = std::sync::mpsc::sync_channel::<()>(0);
-        local.raft.external_request(move |_| assert!(held.recv().is_err())).await.unwrap();
         assert!(tokio::time::timeout(Duration::ZERO, local.is_initialized()).await.is_err());
         drop(go_on);
         assert!(local.is_initialized().await.unwrap());

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -231,19 +231,6 @@ impl Fixture {
 
     /// Lets Raft stand still until the answer is dropped: no write has an outcome meanwhile.
     pub(super) fn hold_writes(&self) -> SyncSender<()> {
-        let (go_on, held) = sync_channel(1);
-        let (stopping, stopped) = sync_channel(1);
-        let raft = self.node.replica.raft.clone();
-        let holding = async move {
-            crate::raft_types::look_at(&raft, move |_| {
-                stopping.send(()).unwrap();
-                // It ends when the other side is dropped.
-                let _ = held.recv();
-            })
-            .await
-        };
-        self.node.runtime.spawn(holding);
-        stopped.recv().unwrap();
-        go_on
+        self.node.hold_raft()
     }
 }
