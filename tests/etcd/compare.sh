@@ -73,7 +73,7 @@ if [[ $BY_FLAGS == --by-flags ]]; then
     use_tls both
     certify ann /CN=ann
     certify nobody /CN=nobody
-    flags+=(--client-cert-auth --peer-client-cert-auth)
+    flags+=(--client-cert-auth --peer-client-cert-auth "${STEADY[@]}")
     start_by_flags etcd "$(etcd_of "$VERSION" etcd)" "$BASE_PORT" 3 "${flags[@]}"
     start_by_flags here "$(as_etcd "$BINARY")" $((BASE_PORT + 30)) 3 "${flags[@]}"
     told=(TLS="$ETCD_WORK/tls" GROUPS_OF_CALLS="${GROUPS_OF_CALLS:-$CALLS_BY_FLAGS}")

@@ -299,13 +299,17 @@ show_logs() {
     done
 }
 
+# A flag that has etcd commit each change to its database at once. Without it, 3.5.30 now and then
+# refuses a call that it serves otherwise, and a comparison would blame Kvorum for that.
+STEADY=(--backend-batch-limit 1)
+
 # start_etcd NAME VERSION BASE COUNT [FLAG...]: clients connect to the ports from BASE,
 # peers to the ports from BASE + 10.
 start_etcd() {
-    local fsync=()
+    local flags=()
     # These servers are judged by their answers; nothing cuts their power.
-    if [[ $2 != 3.4 ]]; then fsync=(--unsafe-no-fsync); fi
-    start_by_flags "$1" "$(etcd_of "$2" etcd)" "${@:3}" "${fsync[@]}"
+    if [[ $2 != 3.4 ]]; then flags=(--unsafe-no-fsync "${STEADY[@]}"); fi
+    start_by_flags "$1" "$(etcd_of "$2" etcd)" "${@:3}" "${flags[@]}"
 }
 
 # as_etcd BINARY: prints the path of a program called `etcd`, which takes etcd's flags. BINARY may be
