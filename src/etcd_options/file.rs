@@ -1,13 +1,14 @@
-//! etcd's configuration file: the same options under the same names, but for those of certificates, which
-//! stand in a table for each side.
+//! Maps etcd's configuration file to flags. Keys have the names of their flags, except for the TLS options,
+//! which are nested in one mapping for clients and one for peers.
 
-use std::fs;
+use std::fs::File;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Number, Value};
 
 use super::flags::{self, Flag, Kind};
-use super::{Given, Refusal, yaml};
+use super::yaml::{self, Node};
+use super::{Given, Refusal};
 
 /// The keys of both tables of certificates. Each is its flag, with `peer-` in front for the peers' table.
 const CERTIFICATE_KEYS: [&str; 7] = [
@@ -22,25 +23,41 @@ const CERTIFICATE_KEYS: [&str; 7] = [
 const CLIENT_TABLE: &str = "client-transport-security";
 const PEER_TABLE: &str = "peer-transport-security";
 
-/// Reads the file at `path`. Keys that etcd does not know are left out, as it leaves them out.
+/// Reads the file at `path`. What etcd ignores is ignored here too, with a line for the log in `notes`.
+///
+/// Keys match regardless of case. Of several spellings, the last in byte order has precedence, as in etcd.
 ///
 /// # Errors
-/// When it can't be read, or a value is of another type than its option; 1 is the exit code.
-pub(super) fn read(path: &Path) -> Result<Given, Refusal> {
+/// Exit code 1 if the file is unreadable or not valid YAML, or if a value has the wrong type.
+pub(super) fn read(path: &Path, notes: &mut Vec<String>) -> Result<Given, Refusal> {
     let failed = |reason: String| Refusal::failure(format!("{}: {reason}", path.display()));
-    let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-    let table = yaml::read(&text).map_err(failed)?;
+    let file = File::open(path).map_err(|error| failed(error.to_string()))?;
+    let (document, has_more) = yaml::first_document(file).map_err(failed)?;
+    if has_more {
+        notes.push(format!("ignored all YAML documents after the first in {}", path.display()));
+    }
     let mut given = Given::new();
-    for (key, value) in &table {
-        if key != CLIENT_TABLE && key != PEER_TABLE {
-            add(&mut given, key, value).map_err(failed)?;
-            continue;
+    let mut set = |key: &str, name: Option<&str>, node: &Node| {
+        // A file cannot include another file, or ask for the version.
+        match name.and_then(flags::find).filter(|flag| !matches!(flag.name, "config-file" | "version")) {
+            Some(flag) => add(&mut given, flag, node).map_err(failed)?,
+            None => notes.push(format!("unrecognized key in the configuration file: {key}")),
         }
-        let options = value.as_object().ok_or_else(|| failed(format!("invalid {key}")))?;
-        for (inner, value) in options {
-            if let Some(flag) = certificate_flag(key, inner) {
-                add(&mut given, &flag, value).map_err(failed)?;
+        Ok(())
+    };
+    for (key, node) in &document.0 {
+        let name = key.to_lowercase();
+        match (name.as_str(), node) {
+            (CLIENT_TABLE | PEER_TABLE, Node::Mapping(options)) => {
+                for (inner, node) in &options.0 {
+                    let flag = certificate_flag(&name, &inner.to_lowercase());
+                    set(&format!("{key}.{inner}"), flag.as_deref(), node)?;
+                }
             }
+            // All of its lines are commented out.
+            (CLIENT_TABLE | PEER_TABLE, Node::Scalar(Value::Null)) => {}
+            (CLIENT_TABLE | PEER_TABLE, _) => return Err(failed(format!("{key} must be a mapping"))),
+            _ => set(key, Some(&name), node)?,
         }
     }
     // A file need not name them, whatever the node listens at.
@@ -59,27 +76,49 @@ fn certificate_flag(table: &str, key: &str) -> Option<String> {
     }
 }
 
-fn add(given: &mut Given, name: &str, value: &Value) -> Result<(), String> {
-    // A file can't name another one, and asks for no version.
-    let is_option = |flag: &&Flag| !matches!(flag.name, "config-file" | "version");
-    let Some(flag) = flags::find(name).filter(is_option) else { return Ok(()) };
-    let mismatch = || format!("{name} can't be {value}");
-    let text = match value {
-        Value::Null => return Ok(()),
-        Value::String(text) => text.clone(),
-        Value::Bool(on) if flag.kind == Kind::Switch => on.to_string(),
-        // Times are numbers of nanoseconds there.
-        Value::Number(number) if flag.kind == Kind::Time => format!("{number}ns"),
-        Value::Number(number) if flag.kind != Kind::Switch => number.to_string(),
-        Value::Array(items) if flag.kind == Kind::Text => {
-            let items = items.iter().map(|item| item.as_str().map(str::to_owned).ok_or_else(mismatch));
-            items.collect::<Result<Vec<_>, _>>()?.join(",")
+/// Sets `flag` to the value of `node`. A null changes nothing, and an empty value restores the default.
+fn add(given: &mut Given, flag: &'static Flag, node: &Node) -> Result<(), String> {
+    let text = match (node, flag.kind) {
+        (Node::Scalar(Value::Null), _) => return Ok(()),
+        (Node::Scalar(Value::String(text)), _) => Some(text.clone()),
+        (Node::Scalar(Value::Bool(on)), Kind::Switch) => Some(on.to_string()),
+        (Node::Scalar(Value::Number(number)), Kind::Number | Kind::Signed) => Some(decimal(number)),
+        (Node::Scalar(Value::Number(number)), Kind::Time) => Some(format!("{}ns", decimal(number))),
+        (Node::Sequence(items), Kind::Text) => {
+            items.iter().map(string).collect::<Option<Vec<_>>>().map(|items| items.join(","))
         }
-        Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => return Err(mismatch()),
+        // A number is no string: its spelling is lost, so `data-dir: 1.10` would name another directory.
+        _ => None,
     };
-    // As if it had been left out.
-    if !text.is_empty() {
-        given.insert(flag.name, flag.read(&text).map_err(|fault| format!("{}: {fault}", mismatch()))?);
+    let name = flag.name;
+    let text = text.ok_or_else(|| format!("{name} must be {}", expected(flag.kind)))?;
+    if text.is_empty() {
+        given.remove(name);
+    } else {
+        let value =
+            flag.read(&text).map_err(|fault| format!("invalid value {text:?} for {name}: {fault}"))?;
+        given.insert(name, value);
     }
     Ok(())
 }
+
+fn string(node: &Node) -> Option<&str> {
+    if let Node::Scalar(value) = node { value.as_str() } else { None }
+}
+
+/// Formats `number` without an exponent. Helm renders large integers in the form `4.294967296e+09`.
+fn decimal(number: &Number) -> String {
+    number.as_f64().filter(|_| number.is_f64()).map_or_else(|| number.to_string(), |float| float.to_string())
+}
+
+fn expected(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Switch => "true or false",
+        Kind::Number | Kind::Signed => "an integer",
+        Kind::Time => "a number of nanoseconds, or a duration such as 10s",
+        Kind::Text | Kind::Urls | Kind::Choice(_) | Kind::Gates => "a string; put the value in quotes",
+    }
+}
+
+#[cfg(test)]
+mod tests;

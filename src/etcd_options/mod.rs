@@ -87,7 +87,7 @@ pub fn read(
         notes.push(format!(
             "loaded server configuration from {path}, other configuration command line flags and environment variables will be ignored if provided"
         ));
-        given = file::read(Path::new(&path))?;
+        given = file::read(Path::new(&path), &mut notes)?;
     } else {
         add_variables(&mut given, &environment, &mut notes)?;
     }

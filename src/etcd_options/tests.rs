@@ -235,18 +235,6 @@ fn a_file_takes_the_place_of_flags_and_variables() {
         assert_eq!(config.security.tls.clients.identity, files);
     }
     let nothing = Around::default();
-    for (text, expected) in [
-        ("name: a\n b: c\n", "line 2: it is indented differently"),
-        ("name: a\nname: b\n", "line 2: name is set twice"),
-        ("snapshot-count: many\n", "snapshot-count can't be \"many\": parse error"),
-        ("pre-vote: 7\n", "pre-vote can't be 7"),
-        ("name: &a b\n", "line 1: &a b is not understood"),
-        ("client-transport-security: 7\n", "invalid client-transport-security"),
-    ] {
-        let (_dir, path) = file(text);
-        let (code, message) = refusal(&nothing, &["--config-file", &path]);
-        assert!(code == 1 && message.contains(expected), "{message}");
-    }
     assert_eq!(refusal(&nothing, &["--config-file=/no/such/file"]).0, 1);
 }
 
