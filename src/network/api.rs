@@ -1,15 +1,18 @@
-//! The seed's key-value calls: `/write`, `/read`, `/read-all`.
+//! The base key-value API: `/write`, `/read` and `/read-all`.
 //!
-//! Their form is fixed for good: JSON in, a JSON string or object out, keys and
-//! values are UTF-8. Reads are local unless the query asks otherwise. Anything that is
-//! not UTF-8 is refused by the name of the call that can read it, never mangled.
+//! Its format is a contract. Requests are JSON, a write returns `"Ok"`, and a read returns a serialised
+//! `Result`, `{"Ok":…}`. Failures use the error response of the whole HTTP API, never `{"Err":…}`. Reads are
+//! local unless the query asks otherwise. A key or value that is not UTF-8 is an error that names the route
+//! that can read it.
+
+use std::collections::BTreeMap;
 
 use actix_web::HttpResponse;
 use actix_web::http::Method;
 use actix_web::http::header::ContentType;
 use bytes::Bytes;
 use futures_util::stream;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::call::{Call, RequestPermit};
@@ -53,6 +56,22 @@ impl From<SimpleWrite> for Command {
     }
 }
 
+/// The response of `/read`.
+#[derive(Serialize, ToSchema)]
+pub(super) struct ReadResponse<'a> {
+    /// The value; empty if the key does not exist.
+    #[serde(rename = "Ok")]
+    value: &'a str,
+}
+
+/// The response of `/read-all`.
+#[derive(Serialize, ToSchema)]
+pub(super) struct ReadAllResponse {
+    /// All keys with their values, at one revision.
+    #[serde(rename = "Ok")]
+    items: BTreeMap<String, String>,
+}
+
 /// Set or remove a key.
 ///
 /// Answers once the write is committed and applied.
@@ -85,7 +104,7 @@ pub(super) fn done() -> HttpResponse {
 
 /// Read a key.
 ///
-/// The answer is the value as a JSON string, `""` when the key does not exist.
+/// Returns `{"Ok":"v"}`, or `{"Ok":""}` if the key does not exist.
 #[utoipa::path(
     post,
     path = "/read",
@@ -93,7 +112,7 @@ pub(super) fn done() -> HttpResponse {
     request_body(content = String, content_type = "application/json", example = json!("k")),
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
-        (status = 200, description = "the value; empty when the key does not exist", body = String, example = json!("v")),
+        (status = 200, description = "the value; empty when the key does not exist", body = ReadResponse, example = json!({"Ok": "v"})),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
     )
 )]
@@ -104,24 +123,25 @@ pub(super) async fn read(mut call: Call) -> Result<HttpResponse, Failure> {
     call.check_key("key", key.as_bytes())?;
     let lookup = call.caller().get(key.as_bytes(), None, consistency).await?;
     let value = lookup.record.map(|record| record.value).unwrap_or_default();
-    let mut json = Vec::with_capacity(value.len() + 2);
-    if !put_json_string(&mut json, &value) {
+    let Ok(value) = std::str::from_utf8(&value) else {
         return Err(Failure::invalid("the value is not UTF-8; GET /v1/kv/{key} returns it byte for byte"));
-    }
+    };
+    let mut json = Vec::with_capacity(value.len() + r#"{"Ok":""}"#.len());
+    serde_json::to_writer(&mut json, &ReadResponse { value }).expect("a string serialises into memory");
     paced::answer(&call, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
 }
 
 /// Read everything.
 ///
-/// The answer is an object of all keys and values at one revision. If reading
-/// fails midway, the connection is aborted and the object stays open.
+/// Returns `{"Ok":{"k":"v",…}}` with all keys and values at one revision. If the read fails midway, the node
+/// aborts the connection and the JSON is incomplete.
 #[utoipa::path(
     method(get, post),
     path = "/read-all",
     tag = "simple",
     params(("consistency" = Option<String>, Query, description = "linearizable, lease or local (the default here)")),
     responses(
-        (status = 200, description = "all keys and values", body = Object, content_type = "application/json", example = json!({"k": "v"})),
+        (status = 200, description = "all keys and values", body = ReadAllResponse, example = json!({"Ok": {"k": "v"}})),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
     )
 )]
@@ -199,12 +219,12 @@ fn page_from(start: Bytes, at: Option<i64>) -> RangeQuery {
     }
 }
 
-/// A page as a piece of the dump's object, and the key that the next one starts with.
+/// Renders a page as a piece of a [`ReadAllResponse`], and returns it with the first key of the next page.
 fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<Bytes>), Failure> {
     let next = next_key(caller, page)?;
     let mut json = Vec::with_capacity(PAGE_BYTES / 4);
     if first {
-        json.push(b'{');
+        json.extend_from_slice(br#"{"Ok":{"#);
     }
     for (n, item) in page.items.iter().enumerate() {
         if !first || n > 0 {
@@ -222,7 +242,7 @@ fn render(caller: &Caller, page: &Page, first: bool) -> Result<(Bytes, Option<By
         }
     }
     if next.is_none() {
-        json.push(b'}');
+        json.extend_from_slice(b"}}");
     }
     Ok((json.into(), next))
 }

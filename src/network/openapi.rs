@@ -42,7 +42,7 @@ const PAGE: &str = "/docs/";
     ),
     components(schemas(kv::CountAnswer, watch::ProgressMessage)),
     tags(
-        (name = "simple", description = "JSON strings in, JSON strings out; reads are local unless asked otherwise"),
+        (name = "simple", description = "UTF-8 keys and values in JSON; reads are local unless asked otherwise"),
         (name = "kv", description = "raw bytes, conditions, pages; linearizable unless asked otherwise"),
         (name = "txn", description = "many operations in one call: all at one revision, or in bulk"),
         (name = "leases", description = "keys that expire unless they are kept alive"),

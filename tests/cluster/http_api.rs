@@ -11,7 +11,7 @@ async fn post(cluster: &TestCluster, through: u64, path: &str, body: &Value) -> 
 
 /// The value that the seed's call reads, from the node that is asked.
 async fn read(cluster: &TestCluster, from: u64, key: &str) -> Value {
-    post(cluster, from, "/read?consistency=linearizable", &json!(key)).await.ok().json()
+    post(cluster, from, "/read?consistency=linearizable", &json!(key)).await.ok().json()["Ok"].take()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

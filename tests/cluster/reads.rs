@@ -18,7 +18,10 @@ async fn every_follower_forwards_writes_and_serves_linearizable_reads() {
         for reader in cluster.ids() {
             assert_eq!(cluster.get(reader, &key, "linearizable").await.as_deref(), Some("v"));
             let path = "/read?consistency=linearizable";
-            assert_eq!(cluster.http.post(cluster.addr(reader), path, &json!(key)).await.ok().json(), "v");
+            assert_eq!(
+                cluster.http.post(cluster.addr(reader), path, &json!(key)).await.ok().json()["Ok"],
+                "v"
+            );
         }
         let deleted = cluster.http.call("DELETE", addr, &format!("/v1/kv/{key}"), &[], "").await;
         assert_eq!(deleted.ok().json()["deleted"], 1);

@@ -21,7 +21,7 @@ async fn keeps_its_data(mode: Mode) {
     assert_eq!(code, Some(0));
     cluster.node(1).start().await;
     cluster.leader().await;
-    assert_eq!(cluster.http.post(&addr, "/read", &json!("k")).await.ok().json(), json!("v"));
+    assert_eq!(cluster.http.post(&addr, "/read", &json!("k")).await.ok().json(), json!({"Ok": "v"}));
     assert_eq!(cluster.put(1, "k", "w").await.ok().json()["version"], 2);
 
     cluster.node(1).kill();

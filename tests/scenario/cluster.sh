@@ -222,13 +222,13 @@ all_have_uniform_membership() {
 
 reads() {
     call "$1" POST /read "\"$2\""
-    [[ $STATUS == 200 && $BODY == "\"$3\"" ]]
+    [[ $STATUS == 200 && $BODY == "{\"Ok\":\"$3\"}" ]]
 }
 
 # Order of keys is not promised, so the objects are compared and not the text.
 reads_all() {
     call "$1" GET /read-all
-    [[ $STATUS == 200 ]] && jq -e --argjson expected "$2" '. == $expected' <<<"$BODY" >/dev/null 2>&1
+    [[ $STATUS == 200 ]] && jq -e --argjson expected "$2" '. == {Ok: $expected}' <<<"$BODY" >/dev/null 2>&1
 }
 
 # All three have applied the same log and have the same state.
@@ -306,7 +306,7 @@ expect 1 POST /init '[]' 200 '"Ok"' 'node 1 is initialised'
 until_true 1 'node 1 leads' leads 1
 expect_error 1 POST /init '[]' 409 already_initialized 'a second /init is refused'
 put 1 first one
-expect 1 POST /read '"first"' 200 '"one"' 'a cluster of one reads what it wrote'
+expect 1 POST /read '"first"' 200 '{"Ok":"one"}' 'a cluster of one reads what it wrote'
 
 begin # 3
 for node in 2 3; do

@@ -109,7 +109,7 @@ impl Fake {
             (&Method::POST, "/read", _) => {
                 let key: String = serde_json::from_str(text)?;
                 let value = keys.get(&key).cloned().unwrap_or_default();
-                response(200, serde_json::to_string(&String::from_utf8_lossy(&value))?)
+                response(200, serde_json::json!({"Ok": String::from_utf8_lossy(&value)}).to_string())
             }
             _ => response(404, "no such call"),
         })

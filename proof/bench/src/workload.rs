@@ -82,14 +82,19 @@ impl Operation {
 
     /// Judges an answer of which `body` is the start.
     pub(crate) fn judge(self, response: &Response, body: &[u8], value_size: usize) -> Verdict {
+        const EMPTY_READ: &[u8] = br#"{"Ok":""}"#;
         let value_size = value_size as u64;
         match (self, response.status) {
             (Self::Put, 200 | 201) if body.starts_with(b"{\"revision\":") => Verdict::Done,
             (Self::Get | Self::GetLocal, 200) if response.body_len == value_size => Verdict::Done,
             (Self::Get | Self::GetLocal, 404) if contains(body, b"\"not_found\"") => Verdict::Absent,
             (Self::SeedPut, 200) if body == b"\"Ok\"" => Verdict::Done,
-            (Self::SeedRead, 200) if response.body_len == value_size.saturating_add(2) => Verdict::Done,
-            (Self::SeedRead, 200) if body == b"\"\"" => Verdict::Absent,
+            (Self::SeedRead, 200)
+                if response.body_len == value_size.saturating_add(EMPTY_READ.len() as u64) =>
+            {
+                Verdict::Done
+            }
+            (Self::SeedRead, 200) if body == EMPTY_READ => Verdict::Absent,
             (_, 200..300) => Verdict::Wrong,
             _ => Verdict::Refused,
         }
@@ -269,8 +274,8 @@ mod tests {
         assert_eq!(judge(Get, 404, b"no such route"), Verdict::Refused);
         assert_eq!(judge(SeedPut, 200, b"\"Ok\""), Verdict::Done);
         assert_eq!(judge(SeedPut, 200, b"\"No\""), Verdict::Wrong);
-        assert_eq!(judge(SeedRead, 200, b"\"abc\""), Verdict::Done);
-        assert_eq!(judge(SeedRead, 200, b"\"\""), Verdict::Absent);
-        assert_eq!(judge(SeedRead, 200, b"\"ab\""), Verdict::Wrong);
+        assert_eq!(judge(SeedRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
+        assert_eq!(judge(SeedRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
+        assert_eq!(judge(SeedRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
     }
 }

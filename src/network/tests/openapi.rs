@@ -54,6 +54,18 @@ fn the_document_refers_to_nothing_that_it_lacks() {
 }
 
 #[test]
+fn base_reads_are_documented_as_a_serialised_result() {
+    let document = Fixture::new().call("GET", "/openapi.json", "").json();
+    for (path, kind) in [("/read", "string"), ("/read-all", "object")] {
+        let schema =
+            &document["paths"][path]["post"]["responses"]["200"]["content"]["application/json"]["schema"];
+        let schema = document.pointer(schema["$ref"].as_str().unwrap().strip_prefix('#').unwrap()).unwrap();
+        assert_eq!(schema["required"], serde_json::json!(["Ok"]), "{path}");
+        assert_eq!(schema["properties"]["Ok"]["type"], kind, "{path}");
+    }
+}
+
+#[test]
 fn every_path_refuses_other_methods_with_the_list_of_its_own() {
     let t = Fixture::new();
     let table = Table::new(&Arc::default(), None).listing();

@@ -13,9 +13,9 @@ fn a_write_is_read_back_with_a_bare_client() {
     let put = t.call("POST", "/write", r#"{"Put":{"key":"k\u00e9","value":"v\n"}}"#);
     assert_eq!((put.status, put.text()), (200, "\"Ok\""));
     assert_eq!(put.header("content-type"), Some("application/json"));
-    assert_eq!(t.call("POST", "/read", "\"ké\"").json(), json!("v\n"));
+    assert_eq!(t.call("POST", "/read", "\"ké\"").json(), json!({"Ok": "v\n"}));
     assert_eq!(t.call("POST", "/write", r#"{"Del":{"key":"ké"}}"#).text(), "\"Ok\"");
-    assert_eq!(t.call("POST", "/read", "\"ké\"").text(), "\"\"");
+    assert_eq!(t.call("POST", "/read", "\"ké\"").text(), r#"{"Ok":""}"#);
 }
 
 #[test]
@@ -102,11 +102,11 @@ fn binary_values_are_refused_with_the_name_of_the_call_that_reads_them() {
 #[test]
 fn read_all_is_an_object_of_everything_whatever_the_method_and_body() {
     let t = Fixture::new();
-    assert_eq!(t.call("GET", "/read-all", "").text(), "{}");
+    assert_eq!(t.call("GET", "/read-all", "").text(), r#"{"Ok":{}}"#);
     t.put(b"a\"", b"1");
     t.put(b"b", b"");
     for answer in [t.call("GET", "/read-all", ""), t.call("POST", "/read-all", "{anything")] {
-        assert_eq!(answer.text(), r#"{"a\"":"1","b":""}"#);
+        assert_eq!(answer.text(), r#"{"Ok":{"a\"":"1","b":""}}"#);
         assert!(answer.header("content-length").is_some());
     }
     t.call("GET", "/read-all?prefix=a", "").error(400, "invalid_request");
@@ -127,7 +127,7 @@ fn fill(t: &Fixture) -> Value {
 #[test]
 fn read_all_streams_many_pages_of_one_revision() {
     let t = Fixture::new();
-    let expected = fill(&t);
+    let expected = json!({"Ok": fill(&t)});
     let answer = t.call("GET", "/read-all", "");
     assert_eq!(answer.header("transfer-encoding"), Some("chunked"));
     assert_eq!(answer.json(), expected);

@@ -134,7 +134,7 @@ pub(super) fn outcome(call: &Call, route: Route, answer: &Answer) -> Outcome {
             (answer.status == 200 && answer.json() == json!("Ok")).then_some(Outcome::SeedWritten)
         }
         Route::SeedRead => (answer.status == 200)
-            .then(|| answer.json().as_str().map(|value| Outcome::SeedFound { value: value.to_owned() }))
+            .then(|| Some(Outcome::SeedFound { value: answer.json().get("Ok")?.as_str()?.to_owned() }))
             .flatten(),
     };
     told.unwrap_or_else(|| {
@@ -334,7 +334,8 @@ mod tests {
             (Route::Txn, 200, r#"{"revision":9,"succeeded":true,"results":[]}"#),
             (Route::Txn, 200, r#"{"revision":9,"succeeded":true,"results":[{"get":{"items":[]}}]}"#),
             (Route::SeedWrite, 200, r#""No""#),
-            (Route::SeedRead, 200, "7"),
+            (Route::SeedRead, 200, r#"{"Ok":7}"#),
+            (Route::SeedRead, 200, r#""v""#),
             (Route::Get, 200, "v"),
         ] {
             let judged = outcome(&write, route, &Answer::of(status, body));
@@ -349,7 +350,7 @@ mod tests {
         assert_eq!((question.path.as_str(), question.body.as_str()), ("/write", r#"{"Del":{"key":"k"}}"#));
         let read = Call::SeedRead { key: "k".to_owned() };
         let found = Outcome::SeedFound { value: String::new() };
-        assert_eq!(outcome(&read, Route::SeedRead, &Answer::of(200, "\"\"")), found);
+        assert_eq!(outcome(&read, Route::SeedRead, &Answer::of(200, r#"{"Ok":""}"#)), found);
         let written = Call::SeedWrite { key: "k".to_owned(), value: Some("v".to_owned()) };
         assert_eq!(outcome(&written, Route::SeedWrite, &Answer::of(200, "\"Ok\"")), Outcome::SeedWritten);
     }
