@@ -42,7 +42,8 @@ pub(crate) const DEL_HELP: &str = help!(
   kvorum del --prefix tmp/
 
 Deleting a key that does not exist is done at once: exit code 0, `deleted 0`.
-Deleting several keys prints the line that undoes it, on standard error."
+Deleting several keys prints the line that undoes it, on standard error.
+An empty prefix is every key: that asks on the terminal first, and without one needs --yes."
 );
 
 /// Arguments of `put`.
@@ -107,6 +108,9 @@ pub struct DelArgs {
     /// Delete all keys that begin with KEY
     #[arg(long, conflicts_with = "condition")]
     prefix: bool,
+    /// Delete every key without asking, if the prefix is empty
+    #[arg(long, short)]
+    yes: bool,
     /// Only if the key exists
     #[arg(long, group = "condition")]
     if_exists: bool,
@@ -199,6 +203,9 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
 pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
     let key = bytes(args.key);
+    if args.prefix && key.is_empty() && !args.yes {
+        confirm_deleting_everything(&args.client, &client, io)?;
+    }
     let done = if args.prefix {
         delete_prefix(&client, &key, args.idempotency_key).await
     } else {
@@ -220,6 +227,28 @@ pub(crate) async fn del(args: DelArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         args.repeated.bound(&args.client.connection, &client).tell_undo(&key, revision, false, io)
     } else {
         Ok(())
+    }
+}
+
+/// Asks on the terminal before a write that deletes every key, which an unset shell variable can cause.
+///
+/// # Errors
+/// When there is no terminal, or the user does not answer yes.
+pub(crate) fn confirm_deleting_everything(
+    args: &ClientArgs,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let (_, cluster) = args.connection.place(client);
+    match io.terminal.confirm(&format!("Delete EVERY key in {cluster}? [y/N] "))? {
+        Some(true) => Ok(()),
+        Some(false) => Err(Failure::failed("canceled", "nothing was deleted")),
+        None => {
+            let message =
+                "this would delete every key, and there is no terminal to ask on; nothing was deleted";
+            Err(Failure::new(Exit::Usage, "input", message)
+                .hint("check for an empty prefix or an unset variable; add --yes to delete every key"))
+        }
     }
 }
 

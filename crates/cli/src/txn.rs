@@ -7,12 +7,15 @@ mod clauses;
 
 use std::path::PathBuf;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use kvorum_client::{OperationResult, TxnOptions};
 use serde_json::Value;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
 use crate::failure::{Exit, Failure};
+use crate::kv::confirm_deleting_everything;
 use crate::output::Io;
 use crate::past::Repeated;
 use clauses::Clauses;
@@ -33,7 +36,8 @@ RELATION is =, !=, > or <, or eq, ne, gt, lt where the shell has its own use for
 those. Ranges, leases, previous values and all else take a JSON document:
   {\"compare\":[…],\"then\":[…],\"else\":[…]}, as POST /v1/txn documents it.
 
-If something of --if does not hold, --else is carried out, and the exit code is 4."
+If something of --if does not hold, --else is carried out, and the exit code is 4.
+A document that can delete every key asks on the terminal first, and without one needs --yes."
 );
 
 /// Arguments of `txn`.
@@ -51,6 +55,9 @@ pub struct TxnArgs {
     /// A token, unique to this transaction, with which it can be repeated safely; one is made unless given
     #[arg(long, value_name = "TOKEN")]
     idempotency_key: Option<String>,
+    /// Do not ask, even if the transaction can delete every key
+    #[arg(long, short)]
+    yes: bool,
     /// How fresh the answer must be, if the transaction only reads
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t)]
     consistency: ConsistencyArg,
@@ -71,6 +78,9 @@ pub(crate) async fn txn(args: TxnArgs, io: &mut Io<'_>) -> Result<(), Failure> {
             let sent = serde_json::from_slice(&document).map_err(|error| {
                 Failure::new(Exit::Usage, "input", format!("the transaction is no JSON document: {error}"))
             })?;
+            if !args.yes && deletes_everything(&sent) {
+                confirm_deleting_everything(&args.client, &client, io)?;
+            }
             (sent, client.txn_document(document, options).await)
         }
     };
@@ -102,6 +112,26 @@ fn written(results: &[OperationResult]) -> (u64, bool) {
         OperationResult::Txn { results, .. } => written(results),
     });
     each.fold((0, false), |all, one| (all.0 + one.0, all.1 || one.1))
+}
+
+/// Returns whether any branch of `txn`, at any depth, deletes the whole keyspace.
+fn deletes_everything(txn: &Value) -> bool {
+    let operations = ["then", "else"].into_iter().filter_map(|branch| txn.get(branch)?.as_array());
+    operations.flatten().any(|operation| {
+        operation.get("delete").is_some_and(is_whole_keyspace)
+            || operation.get("txn").is_some_and(deletes_everything)
+    })
+}
+
+fn is_whole_keyspace(range: &Value) -> bool {
+    let bytes = |name: &str| {
+        let text = range.get(name).and_then(Value::as_str).map(|text| text.as_bytes().to_vec());
+        text.or_else(|| STANDARD.decode(range.get(format!("{name}_base64"))?.as_str()?).ok())
+    };
+    // No key is empty, so a zero byte is the first one. An end at 0xff is a common way to say "no end".
+    let starts_at_first = bytes("start").is_some_and(|start| matches!(start.as_slice(), [] | [0]));
+    let is_open = bytes("end").is_none_or(|end| end.starts_with(&[0xff]));
+    bytes("prefix").is_some_and(|prefix| prefix.is_empty()) || (starts_at_first && is_open)
 }
 
 /// Bytes with which every key begins that the transaction `txn` may write; `None` if it only reads.

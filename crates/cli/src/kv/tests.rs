@@ -188,3 +188,22 @@ async fn get_with_a_prefix_lists_keys() {
     assert_eq!(captured.out(), "c/a\tv\n");
     assert!(node.requests()[0].target.contains("prefix=c"), "{:?}", node.requests());
 }
+
+#[tokio::test]
+async fn del_of_every_key_needs_a_yes() {
+    let cases: [(&[&str], &[&str], Exit); 5] = [
+        (&[], &[], Exit::Usage),
+        (&[], &[""], Exit::Failed),
+        (&[], &["n"], Exit::Failed),
+        (&[], &["y"], Exit::Done),
+        (&["--yes"], &[], Exit::Done),
+    ];
+    for (options, typed, exit) in cases {
+        let answer = json!({ "revision": 8, "succeeded": true, "results": [] });
+        let node = Scripted::steps([Step::reply(200, answer.to_string())]).await;
+        let mut captured = Captured { typed: typed.to_vec(), ..Captured::default() };
+        assert_eq!(captured.run(&node, &[&["del", "--prefix", ""], options].concat()).await, exit);
+        assert_eq!(node.requests().len(), usize::from(exit == Exit::Done), "{options:?} {typed:?}");
+        assert_eq!(captured.err().contains("--yes"), exit == Exit::Usage, "{}", captured.err());
+    }
+}

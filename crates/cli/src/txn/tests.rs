@@ -147,3 +147,25 @@ async fn a_transaction_that_deletes_several_keys_tells_the_line_that_undoes_all_
         assert_eq!(captured.err(), format!("to undo: {line}\n"));
     }
 }
+
+#[tokio::test]
+async fn txn_that_can_delete_every_key_needs_a_yes() {
+    for (range, is_everything) in [
+        (json!({ "prefix": "" }), true),
+        (json!({ "prefix_base64": "" }), true),
+        (json!({ "start": "" }), true),
+        (json!({ "start": "\0", "end": null }), true),
+        (json!({ "start_base64": "AA==", "end_base64": "/w==" }), true),
+        (json!({ "start": "", "end": "b" }), false),
+        (json!({ "start": "a" }), false),
+        (json!({ "prefix": "a" }), false),
+    ] {
+        let direct = json!({ "then": [{ "delete": range }] });
+        for document in [json!({ "else": [{ "txn": direct }] }).to_string(), direct.to_string()] {
+            let (exit, _, node) = run(answer(true), &document, &["txn", "-"]).await;
+            let expected = if is_everything { (Exit::Usage, 0) } else { (Exit::Done, 1) };
+            assert_eq!((exit, node.requests().len()), expected, "{document}");
+            assert_eq!(run(answer(true), &document, &["txn", "-", "--yes"]).await.0, Exit::Done);
+        }
+    }
+}
