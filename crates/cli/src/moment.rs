@@ -16,6 +16,8 @@ const DAY_MS: u64 = 86_400_000;
 const LEAST_SECONDS: u64 = 1_000_000_000;
 /// Numbers from here on are milliseconds, as programs write them: in seconds, it is the year 5138.
 const LEAST_MILLISECONDS: u64 = 100_000_000_000;
+/// Numbers from here on are the year 5138 even in milliseconds. They are revisions from after a restore.
+const MIN_BUMPED_REVISION: u64 = 1_000 * LEAST_MILLISECONDS;
 
 const FORMS: &str = "write a time as '2026-12-12 14:03', which is UTC unless an offset such as +01:00 stands \
                      behind it, as '10m ago', or in seconds of Unix time";
@@ -39,7 +41,7 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
     let (is_marked, number) = text.strip_prefix('@').map_or((false, text), |number| (true, number));
     if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
         return match number.parse::<u64>() {
-            Ok(number) if number < LEAST_SECONDS && !is_marked => {
+            Ok(number) if (number < LEAST_SECONDS && !is_marked) || number >= MIN_BUMPED_REVISION => {
                 Err(format!("{number} is a revision rather than a time; {FORMS}"))
             }
             Ok(number) if number >= LEAST_MILLISECONDS => Ok(number),
@@ -252,7 +254,9 @@ mod tests {
         ] {
             assert!(parse_moment(text).unwrap_err().contains("'10m ago'"), "{text}");
         }
-        assert!(parse_moment("1204").unwrap_err().starts_with("1204 is a revision"));
+        for revision in ["1204", "1798368904567008"] {
+            assert!(parse_moment(revision).unwrap_err().starts_with(&format!("{revision} is a revision")));
+        }
     }
 
     #[test]
