@@ -17,6 +17,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
 use crate::files::{Unfinished, folder_of, private, remove_abandoned, sync_name};
+use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
 
 pub(crate) const HELP: &str = help!(
@@ -27,7 +28,8 @@ pub(crate) const HELP: &str = help!(
 One line is one key: {\"key\":\"k\",\"value\":\"v\"}, with \"key_base64\" or \"value_base64\"
 where the bytes are not UTF-8. All keys are as they were at one revision. Revisions,
 versions and leases are not kept: a key that has a lease is exported, and imported
-again it stays until it is deleted.
+again it stays until it is deleted. Keys of locks and elections are skipped, because
+without their lease they would hold the lock forever.
 
 What no node can read, as it is damaged, is left out and named; the exit code is 4 then."
 );
@@ -54,6 +56,8 @@ struct Exported {
     keys: u64,
     /// How many of them have a lease.
     leased: u64,
+    /// Keys of locks and elections, which are skipped.
+    locks: u64,
     revision: Option<i64>,
     /// The ranges that could not be read.
     gaps: Vec<Gap>,
@@ -77,17 +81,21 @@ pub(crate) async fn export(args: ExportArgs, io: &mut Io<'_>) -> Result<(), Fail
         None => to_output(scan, io).await?,
         Some(path) => to_file(scan, path, io).await?,
     };
-    let Exported { keys, leased, revision, gaps, .. } = exported;
+    let Exported { keys, leased, locks, revision, gaps, .. } = exported;
     let summary =
         format!("exported {} at revision {}", crate::counted(keys, "key"), revision.unwrap_or_default());
     if args.out.is_some() {
-        io.done(&summary, &json!({ "exported": keys, "leased": leased, "revision": revision }))?;
+        let done = Object::new(json!({ "exported": keys, "leased": leased, "revision": revision }));
+        io.done(&summary, &done.some("locks_skipped", (locks > 0).then_some(locks)))?;
     } else if !io.is_json() {
         // The output holds keys alone, so that it can be piped on.
         io.note(&summary);
     }
     if leased > 0 && !io.is_json() {
         io.note(&format!("warning: {leased} of the keys have a lease, which is not exported"));
+    }
+    if locks > 0 && !io.is_json() {
+        io.note(&format!("skipped {} of locks and elections", crate::counted(locks, "key")));
     }
     if gaps.is_empty() { Ok(()) } else { Err(incomplete(&gaps)) }
 }
@@ -121,8 +129,8 @@ impl fmt::Display for Gap {
 async fn next_page(scan: &mut Scan, exported: &mut Exported) -> Result<Option<Vec<Item>>, Failure> {
     loop {
         match scan.next_page().await {
-            Ok(Some(page)) => {
-                exported.add(&page);
+            Ok(Some(mut page)) => {
+                exported.add(&mut page);
                 return Ok(Some(page));
             }
             Ok(None) => return Ok(None),
@@ -187,13 +195,16 @@ fn create_beside(path: &Path) -> io::Result<Unfinished> {
 }
 
 impl Exported {
-    fn add(&mut self, page: &[Item]) {
-        self.keys += page.len() as u64;
-        self.leased += page.iter().filter(|item| item.lease.is_some()).count() as u64;
+    /// Counts a page, and removes the keys of locks from it.
+    fn add(&mut self, page: &mut Vec<Item>) {
         if let Some(gap) = self.gaps.last_mut().filter(|gap| gap.after == self.last_key) {
             gap.before = gap.before.take().or_else(|| page.first().map(|item| item.key.clone()));
         }
         self.last_key = page.last().map(|item| item.key.clone()).or(self.last_key.take());
+        let locks = page.extract_if(.., |item| item.lease.is_some_and(|lease| is_lock_key(&item.key, lease)));
+        self.locks += locks.count() as u64;
+        self.keys += page.len() as u64;
+        self.leased += page.iter().filter(|item| item.lease.is_some()).count() as u64;
     }
 
     /// Takes note that keys are missing behind the last one.

@@ -35,7 +35,8 @@ there, or begin anew: the keys are only set once more.
 
 Of a snapshot of etcd (`etcdctl snapshot save`, or the file db of a data folder) the
 keys at its last revision are imported, and its users, roles and raised alarms. If clients
-of the etcd had to say who they are, they have to here, too. Its history and leases are not.
+of the etcd had to say who they are, they have to here, too. Its history and leases are not,
+nor are the keys of locks and elections, which would hold the lock forever without their lease.
 All keys are held in memory meanwhile, the values are not.
 
 Programs that used the etcd remember its revisions, and would wait for them in silence. So

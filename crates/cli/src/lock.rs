@@ -321,5 +321,16 @@ async fn observe(client: &Client, name: &[u8], io: &mut Io<'_>) -> Result<(), Fa
     }
 }
 
+/// Returns whether `key` is a place in the queue of a lock or an election: `NAME/LEASE`, with its own lease
+/// in hexadecimal.
+///
+/// A copy without the lease would hold the lock forever. Copies made by one write would also share a create
+/// revision, and each of their owners would then be first in the queue.
+pub(crate) fn is_lock_key(key: &[u8], lease: i64) -> bool {
+    // Go prints a negative id with a sign, and Rust as its two's complement.
+    let names = [format!("/{lease:x}"), format!("/-{:x}", lease.unsigned_abs())];
+    lease != 0 && names.iter().any(|name| key.ends_with(name.as_bytes()))
+}
+
 #[cfg(test)]
 mod tests;

@@ -59,6 +59,17 @@ async fn each_key_is_a_line_and_leases_are_warned_of() {
 }
 
 #[tokio::test]
+async fn export_skips_keys_of_locks() {
+    let items = [("lock/1f", Some(31)), ("lock/20", Some(32)), ("node/1f", Some(7)), ("plain/1f", None)];
+    let node = Scripted::steps([page(&items, None)]).await;
+    let mut captured = Captured::default();
+    assert_eq!(captured.run(&node, &["export"]).await, Exit::Done);
+    let key = |line| serde_json::from_str::<Value>(line).unwrap()["key"].clone();
+    assert_eq!(captured.out().lines().map(key).collect::<Vec<_>>(), ["node/1f", "plain/1f"]);
+    assert!(captured.err().ends_with("skipped 2 keys of locks and elections\n"), "{}", captured.err());
+}
+
+#[tokio::test]
 async fn a_file_is_there_when_it_is_whole_and_not_before() {
     let folder = folder("whole");
     let path = folder.join("f");

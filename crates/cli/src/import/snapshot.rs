@@ -17,6 +17,7 @@ use serde_json::json;
 
 use super::{Record, Source, access, run, summary};
 use crate::failure::Failure;
+use crate::lock::is_lock_key;
 use crate::output::{Io, Object, counted};
 
 /// How far revisions go on beyond the snapshot's unless told otherwise: more than were written
@@ -40,17 +41,19 @@ pub(super) async fn import(
     let leases = reader.leases().try_fold(0_u64, |count, lease| lease.map(|_| count + 1)).map_err(damaged)?;
 
     let bumped = move_on(client, revision, leap).await?;
-    let mut source = SnapshotSource { keys: reader.keys(), live, number: 0, leased: 0, path };
+    let mut source = SnapshotSource { keys: reader.keys(), live, number: 0, leased: 0, locks: 0, path };
     let mut imported = run(client, &mut source, 0, io).await?;
     imported.revision = imported.revision.or(bumped);
-    let detached = source.leased;
+    let (detached, locks) = (source.leased, source.locks);
     let carried = access::carry(client, &reader, io).await?;
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,
             "bumped_revision": bumped, "leases_dropped": leases, "keys_without_their_lease": detached
         });
-        return io.json(&Object::new(done).some("access", carried));
+        return io.json(
+            &Object::new(done).some("access", carried).some("locks_skipped", (locks > 0).then_some(locks)),
+        );
     }
     io.line(&format!("{} of etcd's revision {revision}", summary(&imported)))?;
     if let Some(bumped) = bumped {
@@ -67,6 +70,9 @@ pub(super) async fn import(
             counted(leases, "lease"),
             counted(detached, "key")
         ));
+    }
+    if locks > 0 {
+        io.note(&format!("skipped {} of locks and elections", counted(locks, "key")));
     }
     Ok(())
 }
@@ -113,6 +119,8 @@ struct SnapshotSource<'a, K> {
     /// Of the last key that was given out.
     number: u64,
     leased: u64,
+    /// Keys of locks and elections, which are skipped.
+    locks: u64,
     path: &'a Path,
 }
 
@@ -129,6 +137,10 @@ impl<K: Iterator<Item = Result<(Revision, Event), ReadError>>> Source for Snapsh
             if let Event::Put(put) = event
                 && self.live.get(put.key.as_ref()) == Some(&revision)
             {
+                if is_lock_key(&put.key, put.lease) {
+                    self.locks += 1;
+                    continue;
+                }
                 self.number += 1;
                 self.leased += u64::from(put.lease != 0);
                 return Ok(Some(Record { key: put.key, value: put.value, line: self.number }));

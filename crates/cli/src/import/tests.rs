@@ -251,7 +251,7 @@ fn write_snapshot(path: &Path) {
     };
     let events = [
         event("a", "old", 2, 0),
-        event("gone", "x", 3, 0),
+        event("lock/8", "", 3, 8),
         event("b", "1", 4, 7),
         Event::Delete { key: "gone".into() },
         event("a", "new", 6, 0),
@@ -285,12 +285,13 @@ async fn of_a_snapshot_of_etcd_the_last_state_is_imported_without_leases() {
                 revisions went on to 1000000008: programs that knew this etcd read their keys anew\n";
     assert_eq!((exit, captured.out()), (Exit::Done, said));
     let warning = "warning: leases are not imported: the snapshot has 2 leases, \
-                   with 1 key that will stay until deleted\n";
+                   with 1 key that will stay until deleted\n\
+                   skipped 1 key of locks and elections\n";
     assert_eq!(captured.err(), warning);
     assert_eq!(batches.lock().unwrap()[0], [put("a", "new"), put("b", "again")]);
     let shown: Value = serde_json::from_str(json.out()).unwrap();
     let expected = json!({ "imported": 2, "revision": 102, "etcd_revision": 8, "bumped_revision": 1_000_000_008,
-                           "leases_dropped": 2, "keys_without_their_lease": 1 });
+                           "leases_dropped": 2, "keys_without_their_lease": 1, "locks_skipped": 1 });
     assert_eq!(shown, expected);
     assert!(failed == Exit::Failed && refused.err().contains("SHA-256"), "{}", refused.err());
 }
