@@ -1,15 +1,22 @@
 // The past of many keys: recent deletions, and two moments side by side with the button that undoes what happened between
-// them. Each key is written back only if it is still as it was at the later moment.
+// them. Each key is written back only if no client has written it since the later moment.
+//
+// The changes of a confirmed undo are its plan. The tab stores the plan until the last write, so that a failed write or a
+// reload, followed by a compaction, cannot leave the undo half done for good.
 
 import { alter, call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
 import { badge, button, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
-import { bytesAt, compare } from './value.js';
-import { add, explain, t } from './words.js';
+import { ask, bytesAt, compare } from './value.js';
+import { add, explain, keep, kept, t } from './words.js';
 
 // A comparison holds up to KEYS keys and BYTES of values, and `kvorum undo` any number. ROWS are shown at a time.
 const [KEYS, BYTES, ROWS] = [1_000, 2 ** 25, 20];
-// PAGES of changes are read at a time. A transaction has up to PART keys, and about PART_BYTES.
-const [PAGES, PART, PART_BYTES] = [20, 40, 2 ** 21];
+// PAGES of changes are read at a time. A transaction reads up to PART keys, or writes groups of up to PART.
+const [PAGES, PART] = [20, 40];
+// A plan of PLAN_BYTES fits into one transaction and into the storage of the tab.
+const PLAN_BYTES = 3 * 2 ** 20;
+// The checkboxes of the form, and their options in `kvorum undo`.
+const OPTIONS = { exact: '--exact', leased: '--include-leased', unleased: '--ended-leases' };
 
 add('undo.', {
   lately: ['Recently deleted', '最近删除'],
@@ -37,7 +44,18 @@ add('undo.', {
   later: ['changed again since, and left alone', '之后又被修改，保持不变'],
   newer: ['created since, and left alone', '之后新建，保持不变'],
   ended: ['its lease has ended, so it is left alone', '租约已结束，保持不变'],
-  unleased: ['Also bring back keys whose lease has ended', '同时恢复租约已结束的键'],
+  lock: ['has a lease and may be a lock, so it is left alone', '带有租约，可能是锁，保持不变'],
+  leased: ['Also undo keys with a lease, such as locks', '同时撤销带租约的键（例如锁）'],
+  unleased: ['Also undo keys with a lease, even if it has ended', '同时撤销带租约的键，即使租约已结束'],
+  locks: [' Keys with a lease are restored or deleted, which can take or release a lock: {n}.', '{n} 个带租约的键将被恢复或删除，这可能占用或释放锁。'],
+  large: ['The old values are too large to undo here. Run:', '旧值过大，无法在此撤销。请运行：'],
+  unsaved: ['The browser cannot store the plan of this undo, so nothing was changed. Use kvorum undo.', '浏览器无法保存撤销计划，未做任何更改。请使用 kvorum undo。'],
+  gap: ['A compaction removed the history that shows whether a client has put and deleted some of these keys since.', '历史已被压缩，无法判断其中某些键此后是否被写入后又删除。'],
+  unfinished: ['Unfinished undo', '未完成的撤销'],
+  rest: ['{count} {n|change is|changes are} not undone yet. This tab keeps the old values, even after a compaction, until you close it.', '还有 {count} 项变更未撤销。关闭此标签页之前，旧值一直保留，不受压缩影响。'],
+  resume: ['Finish the undo', '完成撤销'],
+  discard: ['Discard', '放弃'],
+  forget: ['The old values are removed from this tab. The cluster may no longer have them.', '旧值将从此标签页移除，集群中可能已没有这些值。'],
   exact: ['Also undo keys that were created in between', '同时撤销期间新建的键'],
   do: ['Undo {count} {n|change|changes}', '撤销 {count} 项变更'],
   verb: ['Undo', '撤销'],
@@ -118,7 +136,8 @@ function timeIn(text) {
 // revisionIn gives the revision of a moment, or 0 if no node's notes reach back that far. A node that was down or has a
 // wrong clock names another one than the rest, so the middle one counts.
 async function revisionIn(text, signal) {
-  if (/^\d{1,15}$/.test(text)) return Number(text);
+  // Revisions have 16 digits after a restore. They never jump beyond 2^52, so a double holds them exactly.
+  if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
   const at = timeIn(text);
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };
   const answers = await Promise.all(everywhere().map((node) => get(`/v1/moments?at=${at}`, { at: node, signal })));
@@ -140,8 +159,7 @@ const isSame = (old, other, isEnded) => !old === !other && ['value', 'value_base
 // with its results.
 async function* inParts(items, operationsOf, options) {
   for (let [from, most] = [0, PART]; from < items.length;) {
-    let bytes = 0;
-    const part = items.slice(from, from + most).filter((item, at) => (bytes += valueOf(item.old).length) < PART_BYTES || !at);
+    const part = items.slice(from, from + most);
     const then = part.flatMap(operationsOf);
     const { data, error } = await call('POST', '/v1/txn', { ...options, body: { then } });
     if (/too_(large|many)/.test(error?.code) && most > 1) most >>= 1;
@@ -153,9 +171,44 @@ async function* inParts(items, operationsOf, options) {
   }
 }
 
+// deletedSince gives the names of those rows that a client put and then deleted after revision `after` and before `before`,
+// and whether a compaction may hide some. Such a key is absent before and after, so only the history shows it.
+async function deletedSince(rows, prefix, after, before, signal) {
+  const absent = new Set(rows.filter(({ then }) => !then).map(({ name }) => name));
+  const deleted = new Set();
+  let [isWhole, isCut, hasGap] = [false, false, false];
+  if (!absent.size || before <= after + 1) return { deleted, hasGap };
+  for await (const page of pages(`only=delete&prefix=${prefix}&after=${after}&limit=${KEYS}&names=${KEYS}`, before, signal)) {
+    for (const { keys, count: n } of page.changes) {
+      for (const name of keys.map(nameOf)) if (absent.delete(name)) deleted.add(name);
+      isCut ||= n > keys.length;
+    }
+    hasGap ||= page.oldest_revision > after;
+    isWhole = page.next === null && !isCut;
+  }
+  const open = isWhole ? [] : [...absent];
+  while (open.length) {
+    await Promise.all(open.splice(0, 6).map(async (name) => {
+      const { data, error } = await ask('GET', 'history', name, `keys_only=true&limit=1&before=${before}`, { signal });
+      // A URL cannot name the keys `.` and `..`. Leaving them alone is the safe choice.
+      if (error && error.code !== 'misnamed') throw error;
+      if (error || data.versions[0]?.revision > after) deleted.add(name);
+      hasGap ||= data?.compacted_revision > after;
+    }));
+  }
+  return { deleted, hasGap };
+}
+
+const latest = (signal) => must(get('/v1/changes?before=1', { signal }));
+
+// isLeased gives whether the undo of a row would create, delete or replace a key with a lease, such as a place in a lock's queue.
+const isLeased = ({ old, then }) => old?.create_revision !== then?.create_revision && Boolean(old?.lease || then?.lease);
+// queuePosition gives the original create revision of a leased key that would be created, or else 0.
+const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
+
 // differences gives `{ rows, isWhole }`, with rows `{ name, key, old, then, isEnded, state }`: each key at both revisions, and why
 // it is not to be undone, if so. The rules are those of `kvorum undo`.
-async function differences({ prefix, exact, unleased }, from, to, signal) {
+async function differences({ prefix, exact, leased, unleased }, from, to, newest, signal) {
   const [keys, rows, known] = [new Map(), [], {}];
   let [isWhole, isCut, bytes] = [false, false, 0];
   for await (const page of pages(`prefix=${prefix}&after=${from}&limit=${KEYS}&names=${KEYS}`, to + 1, signal)) {
@@ -173,36 +226,131 @@ async function differences({ prefix, exact, unleased }, from, to, signal) {
     const isEnded = await hasEnded(old, known, signal);
     if (isSame(old, then, isEnded)) continue;
     bytes += valueOf(old).length + valueOf(then).length;
-    if (bytes > BYTES) return { rows, isWhole: false };
+    isWhole &&= bytes <= BYTES;
+    if (bytes > BYTES) break;
     const state = isSame(old, now, isEnded) ? 'back' : now?.mod_revision !== then?.mod_revision ? 'later'
-      : !exact && then?.create_revision > from ? 'newer' : isEnded && !unleased && 'ended';
+      : !exact && then?.create_revision > from ? 'newer' : isEnded && !unleased ? 'ended'
+        : !leased && !unleased && isLeased({ old, then }) && 'lock';
     rows.push({ ...row, old, then, isEnded, state });
   }
+  const { deleted } = await deletedSince(rows.filter(({ state }) => !state), prefix, to, newest + 1, signal);
+  for (const row of rows) if (deleted.has(row.name)) row.state = 'later';
   return { rows, isWhole };
 }
 
-// undo asks, and writes the keys back. It gives whether anything may have changed.
-async function undo(rows, moments) {
-  const deletes = rows.filter(({ old }) => !old).length;
-  const bare = rows.filter(({ isEnded }) => isEnded).length;
-  const why = [t('undo.sure', moments), deletes > 0 && t('undo.deletes', { n: deletes }), bare > 0 && t('undo.bare', { n: bare })];
-  if (!(await sure(counted('undo.do', rows.length), why, t('undo.verb')))) return false;
-  const guarded = ({ key, old, then, isEnded }) => {
+// planOf gives `{ user, prefix, checked, rows }`, with the rows in the order of writing. `checked` is the revision up to which
+// deletions are known.
+const planOf = (prefix, checked, rows) => ({
+  user: session.user, prefix, checked,
+  rows: rows.map(({ name, key, old, then, isEnded }) => ({
+    name, key, old, isEnded, then: then && { mod_revision: then.mod_revision },
+  })).sort((one, other) => queuePosition(one) - queuePosition(other)),
+});
+
+// store keeps a plan, or forgets it if it has no rows. It gives whether the browser did so.
+function store(plan) {
+  const text = plan?.rows.length ? JSON.stringify(plan) : '';
+  keep('undo', text, 'sessionStorage');
+  return kept('undo', 'sessionStorage') === text;
+}
+
+function storedPlan() {
+  const plan = JSON.parse(kept('undo', 'sessionStorage') || 'null');
+  return plan && (plan.user || '') === (session.user || '') ? plan : null;
+}
+
+// send sets the keys of rows to `old` in one transaction, each only if it is still at the revision of `then`. It gives the
+// revision, and the rows that were written.
+async function send(rows) {
+  const guarded = rows.map(({ key, old, then, isEnded }) => {
     // The id of a lease may be more than a double holds.
     const lease = old?.lease && !isEnded ? JSON.rawJSON?.(old.lease) ?? old.lease : undefined;
-    return [{ txn: {
+    return { txn: {
       compare: [{ ...key, target: 'mod_revision', relation: '=', number: then?.mod_revision ?? 0 }],
       then: [old ? { put: { ...key, value: old.value, value_base64: old.value_base64, lease } } : { delete: key }],
-    } }];
-  };
-  let done = 0;
+    } };
+  });
+  const groups = [];
+  while (guarded.length) groups.push({ txn: { then: guarded.splice(0, PART) } });
+  const { revision, results } = await must(call('POST', '/v1/txn', { body: { then: groups } }));
+  const outcomes = results.flatMap(({ txn }) => txn.results);
+  return { revision, written: rows.filter((_, at) => outcomes[at].txn.succeeded) };
+}
+
+// writePart writes the first `length` rows of a plan, and gives how many of them were undone. The guards cannot see a put
+// followed by a delete, so the history is checked before the transaction, and after it for the revisions in between.
+async function writePart(plan, length) {
+  const { revision: now } = await latest();
+  const { deleted, hasGap } = await deletedSince(plan.rows, plan.prefix, plan.checked, now + 1);
+  const part = plan.rows.slice(0, length).filter(({ name }) => !deleted.has(name));
+  Object.assign(plan, { checked: now, rows: plan.rows.filter(({ name }) => !deleted.has(name)) });
+  // The user decides whether to go on.
+  if (hasGap) throw { message: t('undo.gap') };
+  if (!part.length) return 0;
+  const { revision, written } = await send(part);
+  const { deleted: late } = await deletedSince(written, plan.prefix, now, revision);
+  const reverted = written.filter(({ name }) => late.has(name));
+  if (reverted.length) await send(reverted.map(({ key }) => ({ key, then: { mod_revision: revision } })));
+  plan.rows.splice(0, part.length);
+  if (written.length && revision === now + 1) plan.checked = revision;
+  return written.length - reverted.length;
+}
+
+let isWriting = false;
+// An undo in several transactions needs this tab until the last one.
+addEventListener('beforeunload', (event) => isWriting && event.preventDefault());
+
+// write makes the changes of a stored plan, and stores what is left of it.
+async function write(plan) {
+  if (isWriting) return;
+  isWriting = true;
+  const all = plan.rows.length;
+  let [done, most] = [0, KEYS];
   try {
-    for await (const [, [{ txn }]] of inParts(rows, guarded)) done += txn.succeeded;
-    toast([counted('undo.done', done), done < rows.length && t('undo.left', { n: rows.length - done })], 'ok');
+    while (plan.rows.length) {
+      // Contenders for a lock that shared a create revision would each be first in the queue.
+      const length = Math.min(most, plan.rows.filter((row) => !queuePosition(row)).length) || 1;
+      try {
+        done += await writePart(plan, length);
+      } catch (error) {
+        const rest = plan.rows.filter(({ old, isEnded }) => isEnded || !old?.lease || old.lease !== error.details?.lease);
+        if (/too_(large|many)/.test(error.code) && length > 1) most = length >> 1;
+        else if (error.code === 'lease_not_found' && rest.length < plan.rows.length) plan.rows = rest;
+        else throw error;
+      } finally {
+        store(plan);
+      }
+    }
+    toast([counted('undo.done', done), done < all && t('undo.left', { n: all - done })], 'ok');
   } catch (error) {
     toast(`${counted('undo.done', done)} ${explain(error)}`, 'bad');
+  } finally {
+    isWriting = false;
   }
+}
+
+// undo asks, and writes the keys back. It gives whether anything may have changed.
+async function undo(rows, plan, moments) {
+  const counts = { deletes: ({ old }) => !old, locks: isLeased, bare: ({ isEnded }) => isEnded };
+  const why = [t('undo.sure', moments), Object.entries(counts).map(([words, is]) =>
+    rows.some(is) && t(`undo.${words}`, { n: rows.filter(is).length }))];
+  if (!(await sure(counted('undo.do', rows.length), why, t('undo.verb')))) return false;
+  if (storedPlan()) return true;
+  if (!store(plan)) throw { message: t('undo.unsaved') };
+  await write(plan);
   return true;
+}
+
+// unfinished gives the panel that finishes the stored plan.
+function unfinished(plan, again) {
+  const discard = async () => {
+    if (!(await sure(t('undo.discard'), t('undo.forget'), t('undo.discard'), 'bad'))) return;
+    store(null);
+    again();
+  };
+  return panel(t('undo.unfinished'), h('p', h('strong', shown(plan.prefix) || t('all')), ' · ', counted('undo.rest', plan.rows.length)),
+    h('p.actions', button(t('undo.resume'), { class: 'main', onclick: () => write(storedPlan() ?? { rows: [] }).then(again) }),
+      button(t('undo.discard'), { onclick: discard })));
 }
 
 // differenceItem compares the values of a key once somebody opens it.
@@ -215,21 +363,23 @@ function differenceItem({ name, old, then, state }) {
 }
 
 async function showComparison(box, asked, signal, again) {
-  const { revision: newest, oldest_revision: oldest } = await must(get('/v1/changes?before=1', { signal }));
+  const { revision: newest, oldest_revision: oldest } = await latest(signal);
   const [wanted, until] = await Promise.all([asked.from, asked.to || `${newest}`].map((text) => revisionIn(text.trim(), signal)));
   if (wanted > until) throw { message: t('undo.order') };
   const [from, to] = [wanted, until].map((revision) => Math.min(newest, Math.max(oldest, revision)));
   const [{ rows, isWhole }, first, last, own] = await Promise.all([
-    differences(asked, from, to, signal), momentOf(from, signal), momentOf(to, signal), readable(signal)]);
+    differences(asked, from, to, newest, signal), momentOf(from, signal), momentOf(to, signal), readable(signal)]);
   const open = rows.filter(({ state }) => !state);
   // Nobody is to delete a prefix by asking for a time before there was one.
   const isEarly = wanted < oldest;
-  const options = `--since ${from} --until ${to}${asked.exact ? ' --exact' : ''}${asked.unleased ? ' --ended-leases' : ''}`;
+  const options = `--since ${from} --until ${to}${Object.keys(OPTIONS).map((name) => (asked[name] ? ` ${OPTIONS[name]}` : '')).join('')}`;
+  const plan = planOf(asked.prefix, newest, open);
+  const fits = new Blob([JSON.stringify(plan)]).size <= PLAN_BYTES;
   const [way, list] = [h('div'), h('ul.differences')];
-  const onclick = () => undo(open, { from: first, to: last }).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
-  const offer = () => update(way, !isEarly && (open.length > 0 || !isWhole) && (session.writing && isWhole
+  const onclick = () => undo(open, plan, { from: first, to: last }).then((isDone) => isDone && again(), (error) => toast(explain(error), 'bad'));
+  const offer = () => update(way, !isEarly && !storedPlan() && (open.length > 0 || !isWhole) && (session.writing && isWhole && fits
     ? h('p', button(counted('undo.do', open.length), { class: 'main', onclick }))
-    : undoing(!isWhole ? t('undo.run') : !session.mayWrite ? t('undo.never')
+    : undoing(!isWhole ? t('undo.run') : !fits ? t('undo.large') : !session.mayWrite ? t('undo.never')
       : [button(t('undo.on'), { onclick: () => alter('session', { writing: true }) }), t('undo.off')], asked.prefix, options)));
   const more = button(t('more'), { onclick: () => {
     list.append(...rows.slice(list.children.length, list.children.length + 5 * ROWS).map(differenceItem));
@@ -248,7 +398,8 @@ const told = (box, signal, work) => work.catch((error) => signal.aborted || box.
 // overview gives the comparison that the address names, or else recent deletions, below the form that asks for one.
 // `again` has it made anew.
 export function overview({ query, prefix = '' }, signal, again) {
-  const asked = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '', exact: query.has('exact'), unleased: query.has('unleased') };
+  const asked = { prefix, from: query.get('from') ?? '', to: query.get('to') ?? '' };
+  for (const name in OPTIONS) asked[name] = query.has(name);
   const box = h('div', h('p.panel', t('loading')));
   told(box, signal, asked.from ? showComparison(box, asked, signal, again) : showDeletions(box, signal));
   const go = ({ start, ...given }) => {
@@ -260,7 +411,8 @@ export function overview({ query, prefix = '' }, signal, again) {
     field(t('prefix'), { name: 'start', value: shown(prefix), placeholder: t('all') }),
     field(t('undo.from'), { name: 'from', value: asked.from || '10m ago', required: true }),
     field(t('undo.to'), { name: 'to', value: asked.to, placeholder: t('undo.now') }),
-    ['exact', 'unleased'].map((name) => h('label.exact', h('input', { type: 'checkbox', name, checked: asked[name] }), ' ', t(`undo.${name}`))),
+    Object.keys(OPTIONS).map((name) => h('label.exact', h('input', { type: 'checkbox', name, checked: asked[name] }), ' ', t(`undo.${name}`))),
   ], ''), h('small', t('undo.forms'), ['10m ago', '09:30', '2026-02-11 09:30'].map((one, at) => [at ? ', ' : ' ', h('code.whole', one)]))));
-  return [moments, box];
+  const plan = storedPlan();
+  return plan ? [h('div.moments', unfinished(plan, again)), moments, box] : [moments, box];
 }

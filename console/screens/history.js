@@ -1,7 +1,7 @@
 // A key's versions, two side by side. Either can be put back if the key is unchanged. Without a key: `undo.js`.
 
-import { changes, nameOf, session, shown } from '../api.js';
-import { button, field, h, head, input, link, time, toast, update } from '../dom.js';
+import { changes, get, nameOf, session, shown } from '../api.js';
+import { button, field, h, head, input, link, sure, time, toast, update } from '../dom.js';
 import { overview } from '../undo.js';
 import { ask, bytesAt, compare, put } from '../value.js';
 import { add, explain, t } from '../words.js';
@@ -12,6 +12,9 @@ add('past.', {
   key: ['Look up a key', '查找键'],
   none: ['This key has no history.', '该键没有历史。'],
   undo: ['Restore this version', '恢复此版本'],
+  restore: ['Restore', '恢复'],
+  leased: ['This key had a lease and may be a lock that was released. If you restore it, the program that owns the lease holds the lock again, or waits for it.', '该键曾带有租约，可能是已释放的锁。恢复后，租约所属的程序将再次持有或等待该锁。'],
+  ended: ['The lease of this key has ended. The key comes back without one and never expires; if it is a lock, no program can take that lock.', '该键的租约已结束。恢复后不带租约，不会过期；如果它是锁，任何程序都无法再获得该锁。'],
 });
 
 const titleOf = ({ revision, type, version, time_ms: ms }) =>
@@ -77,13 +80,19 @@ export function show(place, { root, title, signal, keys }) {
     both.replaceChildren(compare(...[old, now].map((version) => {
       const bytes = bytesAt(held.get(version) || undefined);
       return [session.writing && bytes && version !== versions[0]
-        && button(t('past.undo'), { onclick: () => undo(bytes) }), bytes];
+        && button(t('past.undo'), { onclick: () => undo(version, bytes) }), bytes];
     })));
   }
 
-  async function undo(bytes) {
-    const [newest] = versions;
-    const { stays, wrong } = await put(name, bytes, newest.type === 'put' ? newest : { revision: 0 });
+  async function undo({ lease }, bytes) {
+    const [key, [newest]] = [name, versions];
+    const known = newest.type === 'put' ? newest : { revision: 0, lease };
+    if (known !== newest && lease) {
+      const isEnded = (await get(`/v1/leases/${lease}`)).error?.code === 'lease_not_found';
+      if (!(await sure(t('past.undo'), t(isEnded ? 'past.ended' : 'past.leased'), t('past.restore'), 'bad'))) return;
+      if (isEnded) known.lease = null;
+    }
+    const { stays, wrong } = await put(key, bytes, known);
     if (wrong) toast(wrong, 'bad');
     else if (stays === 'yours') toast(t('value.saved'), 'ok');
     if (stays) load();

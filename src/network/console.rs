@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     /// Bytes that all files may have together.
-    const MOST_BYTES: usize = 180_000;
+    const MOST_BYTES: usize = 195_000;
 
     /// The words before an address of something that is loaded.
     const LOADING: [&str; 10] = [

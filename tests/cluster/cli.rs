@@ -34,6 +34,7 @@ impl Cli {
         }
         // Without the clusters that the developer has logged in to.
         command.args(words).env("KVORUM_ENDPOINTS", &self.endpoints).env("XDG_CONFIG_HOME", "/nonexistent");
+        command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
         command
     }

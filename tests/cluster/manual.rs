@@ -137,7 +137,7 @@ impl Operator {
         let path = format!("{}:{}", self.path("bin"), std::env::var("PATH").unwrap());
         shell.arg("-c").arg(format!("exec 2>&1\n{command}")).current_dir(self.folder.path());
         shell.env("PATH", path).env("KVORUM_ENDPOINTS", cluster.addrs().join(","));
-        shell.env("XDG_CONFIG_HOME", self.path("config"));
+        shell.env("XDG_CONFIG_HOME", self.path("config")).env("XDG_STATE_HOME", self.path("state"));
         shell.envs(self.variables.iter().map(|(name, value)| (*name, value)));
         let ending = shell.stdin(Stdio::null()).kill_on_drop(true).output();
         let output = tokio::time::timeout(PATIENCE, ending).await.expect("the command ends").unwrap();

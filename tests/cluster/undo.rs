@@ -1,5 +1,6 @@
 //! Keys of a running cluster that come back as they were, out of its own past and out of a backup.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -140,4 +141,108 @@ async fn the_line_that_a_deletion_prints_undoes_that_deletion_and_nothing_that_c
     assert_eq!(cli.code(&["undo", "", "--since", "1d ago", "--exact", "--yes"]).await, Some(3));
     cli.ok(&["compact", "3"]).await;
     assert_eq!(cli.code(&["diff", "--from", "1d ago"]).await, Some(3));
+}
+
+/// Returns the keys under `prefix`, in the order of their create revisions, which must all differ.
+async fn queue(cluster: &TestCluster, prefix: &str) -> Vec<String> {
+    let page = cluster.http.get(cluster.addr(1), &format!("/v1/kv?prefix={prefix}")).await.ok().json();
+    let items = page["items"].as_array().unwrap();
+    let place = |item: &Value| (item["create_revision"].as_i64(), item["key"].as_str().unwrap().to_owned());
+    let queue: BTreeMap<_, _> = items.iter().map(place).collect();
+    assert_eq!(queue.len(), items.len(), "keys share a create revision: {page}");
+    queue.into_values().collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leased_keys_are_skipped_unless_asked_for_and_then_keep_their_order() {
+    let cluster = Builder::new().form(1).await;
+    let cli = Cli::of(&cluster);
+    // The order of creation is neither that of the keys nor that of their last writes.
+    let contenders = ["app/lock/c", "app/lock/a", "app/lock/b"];
+    let lease = cli.ok(&["lease", "grant", "1h"]).await;
+    for key in contenders.iter().chain(&contenders[..1]) {
+        cli.ok(&["put", key, "", "--lease", lease.trim()]).await;
+    }
+    cli.ok(&["put", "app/mode", "green"]).await;
+    let since = cluster.settle().await.revision.to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("kv.backup");
+    cli.ok(&["backup", "create", backup.to_str().unwrap()]).await;
+
+    for source in [["--since", &since], ["--archive", backup.to_str().unwrap()]] {
+        let undo =
+            async |more: &[&str]| cli.ok(&[&["undo", "app/", "--yes"], &source[..], more].concat()).await;
+        cli.ok(&["del", "--prefix", "app/"]).await;
+        cli.ok(&["put", "app/held/d", "", "--lease", lease.trim()]).await;
+        let told = undo(&["--exact"]).await;
+        for key in contenders.iter().chain(&["app/held/d"]) {
+            assert!(told.contains(&format!("! {key}\t(skipped: lease ")), "{told}");
+        }
+        assert_eq!(queue(&cluster, "app/").await, ["app/held/d", "app/mode"]);
+
+        undo(&["--include-leased"]).await;
+        assert_eq!(queue(&cluster, "app/lock/").await, contenders);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn until_respects_a_later_put_followed_by_a_delete() {
+    let cluster = Builder::new().form(1).await;
+    let cli = Cli::of(&cluster);
+    let put_all = async |keys: Vec<String>| {
+        let puts: Vec<_> = keys.iter().map(|key| json!({ "put": { "key": key, "value": "v" } })).collect();
+        cluster.http.post(cluster.addr(1), "/v1/batch", &json!({ "operations": puts })).await.ok();
+    };
+    // The 16 digits that revisions have after a restore.
+    cli.ok(&["bump-revision", "1798368904567008"]).await;
+    put_all(["p/alice", "p/bob", "p/many/0000", "p/many/kept"].map(String::from).to_vec()).await;
+    let since = cluster.settle().await.revision;
+    cli.ok(&["del", "--prefix", "p/"]).await;
+    cli.ok(&["put", "p/bob", "new"]).await;
+    cli.ok(&["del", "p/bob"]).await;
+    // More keys than the list of changes names for one revision.
+    put_all((0..1_100).map(|number| format!("p/many/{number:04}")).collect()).await;
+    cli.ok(&["del", "--prefix", "p/many/"]).await;
+
+    let [since, until] = [since, since + 1].map(|revision| revision.to_string());
+    let told = cli.ok(&["undo", "p/", "--since", &since, "--until", &until, "--yes"]).await;
+    assert!(told.contains("left alone, written since: p/bob, p/many/0000\n"), "{told}");
+    let found = cluster.scan(1, "p/", "linearizable").await;
+    assert_eq!(found.keys().collect::<Vec<_>>(), ["p/alice", "p/many/kept"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_undo_is_finished_by_the_same_command_after_a_compaction() {
+    let cluster = Builder::new().form(1).await;
+    let cli = Cli::of(&cluster);
+    let put = |number: usize| json!({ "put": { "key": format!("config/{number:04}"), "value": "good" } });
+    let puts: Vec<_> = (0..KEYS).map(put).collect();
+    cluster.http.post(cluster.addr(1), "/v1/batch", &json!({ "operations": puts })).await.ok();
+    let since = cluster.settle().await.revision;
+    cli.ok(&["del", "--prefix", "config/"]).await;
+    let [since, until] = [since, since + 1].map(|revision| revision.to_string());
+    let undo = ["undo", "config/", "--since", &since, "--until", &until, "--yes"];
+
+    // The first transaction fits into the quota, and the second does not.
+    cli.ok(&["quota", "set", "config/", "33000"]).await;
+    eventually("the quota is enforced", async || {
+        let quotas = cluster.http.get(cluster.addr(1), "/v1/quotas").await.ok().json();
+        if quotas["quotas"][0]["next_key"].is_null() { Ok(()) } else { Err(quotas.to_string()) }
+    })
+    .await;
+    let failed = cli.output(&undo, b"").await;
+    let said = String::from_utf8_lossy(&failed.stderr);
+    assert!(!failed.status.success() && said.contains("2000 of 2500 keys are back"), "{said}");
+    cli.ok(&["quota", "set", "config/", "1MiB"]).await;
+    cli.ok(&["del", "config/0001"]).await;
+    cli.ok(&["put", "config/2400", "theirs"]).await;
+    cli.ok(&["compact", &cluster.settle().await.revision.to_string()]).await;
+
+    let told = cli.ok(&undo).await;
+    assert!(told.contains("written since: config/2400\nput back 499 keys"), "{told}");
+    let found = cluster.scan(1, "config/", "linearizable").await;
+    assert_eq!((found.len(), found.contains_key("config/0001")), (KEYS - 1, false));
+    assert_eq!(found["config/2400"].value, "theirs");
+    // The plan is gone with the last write.
+    assert_eq!(cli.code(&undo).await, Some(1));
 }

@@ -168,3 +168,124 @@ test('the command that is shown names exactly the prefix, or there is none', () 
   await sees(page, 'There is no command for a prefix with a NUL byte.');
   assert.doesNotMatch(await textOf(page), /kvorum undo/);
 }, { expects }));
+
+const itemsOf = async (prefix) => (await cluster.must('GET', `/v1/kv?prefix=${prefix}`)).data.items;
+
+// From here on, revisions have the 16 digits that follow a restore.
+test('undo works after a revision bump, and respects a later put followed by a delete', async () => {
+  await cluster.must('POST', '/v1/bump-revision', { revision: 1_798_368_904_567_008 });
+  await putMany('admins/', 5);
+  await remove('admins/');
+  const to = await revision();
+  const putAndDelete = async (key) => {
+    await cluster.put(key, 'later');
+    await remove(key);
+  };
+  await visit(cluster, '#/history', async (page) => {
+    await allowWriting(page);
+    await sees(page, 'admins/ · 5 keys');
+    await putAndDelete('admins/1');
+    await press(page, 'Review and undo', 'link');
+    await sees(page, `From revision ${to - 1} `, /admins\/1\s*changed again since/);
+    await press(page, 'Undo 4 changes');
+    await putAndDelete('admins/2');
+    // This one comes between the page's last check and its transaction.
+    await page.exposeFunction('interfere', () => putAndDelete('admins/3'));
+    await page.evaluate(() => {
+      const send = window.fetch;
+      window.fetch = async (url, given) => {
+        if (given.headers['Idempotency-Key']) {
+          window.fetch = send;
+          await window.interfere();
+        }
+        return send(url, given);
+      };
+    });
+    await press(page, 'Undo');
+    await sees(page, '2 changes were undone. Left alone because somebody has changed them: 2.');
+    await page.setViewport({ width: PHONE.width, height: PHONE.height });
+    assert.equal(await page.evaluate(() => document.scrollingElement.scrollWidth), PHONE.width);
+  });
+  assert.deepEqual((await itemsOf('admins/')).map(({ key }) => key), ['admins/0', 'admins/4']);
+});
+
+test('a put and a delete are found in a deletion of more keys than the list of changes names', async () => {
+  await putMany('wide/', 1);
+  await cluster.put('wide/kept', 'old');
+  await remove('wide/');
+  const to = await revision();
+  await putMany('wide/', 1_100);
+  await remove('wide/');
+  await visit(cluster, `#/history?prefix=wide/&from=${to - 1}&to=${to}`, async (page) => {
+    await allowWriting(page);
+    await sees(page, 'Undo 1 change', /wide\/0\s*changed again since/);
+  });
+});
+
+test('leased keys are skipped unless asked for, and then keep their order at separate revisions', async () => {
+  const lease = await cluster.lease(300);
+  const contenders = ['job/lock/c', 'job/lock/a', 'job/lock/b'];
+  for (const key of [...contenders, contenders[0]]) await cluster.put(key, '', `?lease=${lease}`);
+  await cluster.put('job/mode', 'green');
+  const from = await revision();
+  await remove('job/');
+  await cluster.put('job/held', '', `?lease=${lease}`);
+  await visit(cluster, `#/history?prefix=job/&from=${from}&exact`, async (page) => {
+    await allowWriting(page);
+    await sees(page, ...[...contenders, 'job/held'].map((key) => new RegExp(`${key}\\s*has a lease and may be a lock`)));
+    await press(page, 'Undo 1 change');
+    await press(page, 'Undo');
+    await sees(page, '1 change was undone.');
+    assert.deepEqual((await itemsOf('job/')).map(({ key }) => key), ['job/held', 'job/mode']);
+    await go(page, `#/history?prefix=job/&from=${from}&leased`);
+    await press(page, 'Undo 3 changes');
+    await sees(page, 'can take or release a lock: 3');
+    await press(page, 'Undo');
+    await sees(page, '3 changes were undone.');
+  });
+  const queue = (await itemsOf('job/lock/')).sort((one, other) => one.create_revision - other.create_revision);
+  assert.deepEqual(queue.map(({ key }) => key), contenders);
+  assert.equal(new Set(queue.map((item) => item.create_revision)).size, 3);
+});
+
+test('restoring a version of a deleted leased key asks first, and keeps the lease', async () => {
+  const lease = await cluster.lease(300);
+  await cluster.put('single', 'mine', `?lease=${lease}`);
+  await remove('single');
+  await visit(cluster, '#/history/single', async (page) => {
+    await allowWriting(page);
+    await press(page, 'Restore this version');
+    await sees(page, 'may be a lock that was released');
+    assert.equal(await cluster.get('single'), null);
+    await press(page, 'Restore');
+    await sees(page, 'Saved');
+  });
+  assert.equal((await itemsOf('single'))[0].lease, lease);
+});
+
+test('an undo that failed half way is finished after a compaction and a reload', async () => {
+  const lease = await cluster.lease(300);
+  await putMany('half/', 50);
+  await cluster.put('half/leased', 'x'.repeat(9_000), `?lease=${lease}`);
+  const from = await revision();
+  await remove('half/');
+  const kvorum = (...words) => execFileSync(BINARY, [...words, '--endpoints', cluster.endpoints], { stdio: 'pipe', env: { HOME: cluster.folder } });
+  kvorum('quota', 'set', 'half/', '5000');
+  await until('the quota is enforced', async () => !(await cluster.must('GET', '/v1/quotas')).data.quotas[0].next_key);
+  await visit(cluster, `#/history?prefix=half/&from=${from}&leased`, async (page) => {
+    await allowWriting(page);
+    await press(page, 'Undo 51 changes');
+    await press(page, 'Undo');
+    await sees(page, '50 changes were undone.', '1 change is not undone yet');
+    kvorum('quota', 'set', 'half/', '1MiB');
+    kvorum('compact', `${await revision()}`);
+    await page.reload();
+    await sees(page, 'Unfinished undo', 'The history starts at');
+    assert.deepEqual(await faults(page), []);
+    await allowWriting(page);
+    await press(page, 'Finish the undo');
+    await sees(page, '1 change was undone.');
+    await misses(page, 'Unfinished undo');
+  }, { expects: /status of \d+.*txn/ });
+  assert.equal((await itemsOf('half/')).length, 51);
+});

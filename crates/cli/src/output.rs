@@ -40,6 +40,10 @@ pub(crate) struct Environment {
     pub(crate) has_colours: bool,
     /// The folder of the user's settings, if there is one.
     pub(crate) config_home: Option<PathBuf>,
+    /// The directory for the user's files that outlive a command, if there is one.
+    pub(crate) state_home: Option<PathBuf>,
+    /// The directory for temporary files, if there is one.
+    pub(crate) temp_dir: Option<PathBuf>,
     /// `KVORUM_CONTEXT`, even where an option overrides it.
     pub(crate) context: Option<String>,
     /// The same of `KVORUM_ENDPOINTS`.
@@ -57,6 +61,8 @@ impl Environment {
         Self {
             has_colours: set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb"),
             config_home: folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config"))),
+            state_home: folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state"))),
+            temp_dir: folder("TMPDIR").or_else(|| Some("/tmp".into())),
             context: set("KVORUM_CONTEXT").and_then(|name| name.into_string().ok()),
             endpoints: set("KVORUM_ENDPOINTS").and_then(|list| list.into_string().ok()),
         }

@@ -29,6 +29,21 @@ impl Difference {
     pub(super) fn is_of_lease_alone(&self) -> bool {
         is_same(self.from.as_ref(), self.to.as_ref())
     }
+
+    /// Returns whether going to `to` would create, delete or replace a leased key, as opposed to changing
+    /// the value of one that has existed all along.
+    pub(super) fn changes_leased_key_existence(&self) -> bool {
+        let created = |item: Option<&Item>| item.map(|item| item.create_revision);
+        created(self.from.as_ref()) != created(self.to.as_ref())
+            && self.from.iter().chain(&self.to).any(|item| item.lease.is_some())
+    }
+
+    /// Returns the original create revision if going to `to` would create a key that had a lease. Locks and
+    /// elections order their contenders by it.
+    pub(super) fn queue_position(&self) -> Option<i64> {
+        let created = self.to.as_ref().filter(|item| self.from.is_none() && item.lease.is_some());
+        created.map(|item| item.create_revision)
+    }
 }
 
 /// The differences between two states, in the order of keys.

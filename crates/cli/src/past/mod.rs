@@ -6,9 +6,11 @@
 
 mod choice;
 mod compare;
+mod deletions;
 mod diff;
 mod history;
 mod line;
+mod plan;
 mod shown;
 mod state;
 mod undo;

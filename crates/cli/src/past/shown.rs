@@ -69,6 +69,18 @@ impl Printer {
         Ok(io.out.flush()?)
     }
 
+    /// Lists keys that an undo skips because of their lease. JSON has them in fields of their own.
+    pub(super) fn print_leased(io: &mut Io<'_>, skipped: &[Difference]) -> Result<(), Failure> {
+        if io.is_json() {
+            return Ok(());
+        }
+        for Difference { key, from, to } in skipped {
+            let lease = to.iter().chain(from).find_map(|item| item.lease).unwrap_or_default();
+            io.line_in(WARNING, &format!("! {}\t(skipped: lease {lease})", escape(key)))?;
+        }
+        Ok(())
+    }
+
     fn text(&self, io: &mut Io<'_>, difference: &Difference) -> Result<(), Failure> {
         let Difference { key, from, to } = difference;
         let key = escape(key);

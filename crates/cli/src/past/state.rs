@@ -5,8 +5,7 @@ use std::vec;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use kvorum_client::{
-    Agreement, Client, Error, Get, GetOptions, Item, ListOptions, Operation, OperationResult, Range, Scan,
-    Txn,
+    Agreement, Client, Error, Get, Item, ListOptions, Operation, OperationResult, Range, Scan, Txn,
 };
 use serde_json::{Value, json};
 
@@ -44,10 +43,7 @@ pub(super) struct Running {
 impl State {
     /// The running cluster as it is now.
     pub(super) async fn now(client: &Client, prefix: &Bytes) -> Result<Self, Failure> {
-        // The revision comes with keys that the user may read.
-        let range = Range::Prefix(prefix.clone());
-        let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
-        let revision = client.list(&options, None).await?.revision;
+        let revision = current_revision(client, prefix).await?;
         let client = client.clone();
         Ok(Self::Running(Box::new(Running { client, revision, time_ms: None, label: Some("now") })))
     }
@@ -115,13 +111,17 @@ impl State {
         }
     }
 
-    /// The name of the state, for programs.
-    pub(super) fn json(&self) -> Value {
-        let origin = match self {
+    /// Returns where a stored state comes from; `None` for the running cluster.
+    pub(super) fn origin(&self) -> Option<&str> {
+        match self {
             Self::Running(_) => None,
             Self::Stored(past) => Some(past.0.origin()),
-        };
-        json!({ "revision": self.revision(), "time_ms": self.time_ms(), "origin": origin })
+        }
+    }
+
+    /// The name of the state, for programs.
+    pub(super) fn json(&self) -> Value {
+        json!({ "revision": self.revision(), "time_ms": self.time_ms(), "origin": self.origin() })
     }
 
     /// Whether the values of its keys can be read apart.
@@ -153,46 +153,48 @@ impl State {
     ) -> Result<(), Failure> {
         let Self::Running(running) = self else { return Ok(()) };
         let lacking: Vec<_> = items.filter(|item| item.value.is_none()).collect();
-        if lacking.is_empty() { Ok(()) } else { running.read_values(lacking).await }
-    }
-}
-
-impl Running {
-    async fn read_values(&self, items: Vec<&mut Item>) -> Result<(), Failure> {
-        let revision = Some(self.revision);
-        let read = |item: &Item| {
-            Operation::Get(Get { range: Range::Key(item.key.clone()), revision, ..Get::default() })
-        };
-        let txn = items.iter().fold(Txn::new(), |txn, item| txn.then(read(item)));
-        let results = match self.client.txn(&txn).await {
-            Ok(answer) => Some(answer.results),
-            // One by one they fit into any answer.
-            Err(Error::Api { code, .. }) if TOO_MUCH.contains(&code.as_str()) => None,
-            Err(error) => return Err(unreadable(error)),
-        };
-        let mut results = results.map(Vec::into_iter);
-        for item in items {
-            item.value = if let Some(results) = &mut results {
-                let found = results.next().and_then(|result| match result {
-                    OperationResult::Get { items, .. } => items.into_iter().next(),
-                    OperationResult::Put { .. }
-                    | OperationResult::Delete { .. }
-                    | OperationResult::Txn { .. } => None,
-                });
-                found.and_then(|found| found.value)
-            } else {
-                let options = GetOptions { revision, ..GetOptions::default() };
-                let found = self.client.get_with(&item.key, options).await.map_err(unreadable)?;
-                found.map(|found| found.value)
-            };
+        let keys: Vec<_> = lacking.iter().map(|item| item.key.clone()).collect();
+        let mut found = read_items(&running.client, running.revision, &keys).await?.into_iter();
+        for item in lacking {
+            item.value = found.next().flatten().and_then(|found| found.value);
             // An empty value must never stand for one that is missing.
             if item.value.is_none() {
-                let message = format!("the cluster does not tell the values of revision {}", self.revision);
+                let message =
+                    format!("the cluster does not tell the values of revision {}", running.revision);
                 return Err(Failure::failed("protocol", message));
             }
         }
         Ok(())
     }
+}
+
+/// Reads a few dozen keys at `revision`. The result has one element for each key, `None` if it is absent.
+pub(super) async fn read_items(
+    client: &Client,
+    revision: i64,
+    keys: &[Bytes],
+) -> Result<Vec<Option<Item>>, Failure> {
+    let read = |key: &Bytes| {
+        Operation::Get(Get { range: Range::Key(key.clone()), revision: Some(revision), ..Get::default() })
+    };
+    let item = |result| match result {
+        OperationResult::Get { items, .. } => items.into_iter().next(),
+        OperationResult::Put { .. } | OperationResult::Delete { .. } | OperationResult::Txn { .. } => None,
+    };
+    let (mut items, mut at_once) = (Vec::new(), keys.len());
+    while let Some(rest) = keys.get(items.len()..).filter(|rest| !rest.is_empty()) {
+        let txn = rest.iter().take(at_once).fold(Txn::new(), |txn, key| txn.then(read(key)));
+        match client.txn(&txn).await {
+            Ok(answer) if answer.results.len() == rest.len().min(at_once) => {
+                items.extend(answer.results.into_iter().map(item));
+            }
+            Ok(_) => return Err(Failure::failed("protocol", "the response has the wrong number of results")),
+            // One by one they fit into any response.
+            Err(Error::Api { code, .. }) if at_once > 1 && TOO_MUCH.contains(&code.as_str()) => at_once = 1,
+            Err(error) => return Err(unreadable(error)),
+        }
+    }
+    Ok(items)
 }
 
 /// Gives the keys of a state in their order. Holds one page of them at a time.
@@ -220,6 +222,13 @@ impl Reader {
             }
         }
     }
+}
+
+/// Reads the store's revision, with no other permission than to read the keys under `prefix`.
+pub(super) async fn current_revision(client: &Client, prefix: &Bytes) -> Result<i64, Failure> {
+    let range = Range::Prefix(prefix.clone());
+    let options = ListOptions { range, limit: Some(1), keys_only: true, ..ListOptions::default() };
+    Ok(client.list(&options, None).await?.revision)
 }
 
 /// The failure to read a state of the running cluster, with the way to one that can be read.

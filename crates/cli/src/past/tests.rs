@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::failure::Exit;
+use crate::output::Environment;
 use crate::testing::{Captured, parse};
 
 /// A key with its value, its modification revision and its lease.
@@ -18,6 +19,11 @@ const THEN: (i64, &[Key]) =
 /// As it is now.
 const NOW: (i64, &[Key]) =
     (9, &[("a", "1", 2, 0), ("b", "new", 8, 0), ("d", "more", 9, 0), ("same", "s", 7, 0)]);
+
+const STATUS: &str = r#"{"node_id":1,"cluster_id":"00000000000000ab","version":"0.1.0","addr":"a:1",
+    "http_addr":"a:1","role":"leader","term":1,"leader_id":1,"last_log_index":1,"committed_index":1,
+    "applied_index":1,"snapshot_index":null,"purged_index":null,"revision":1,"compacted_revision":0,
+    "state_hash":"0000000000000000","data_bytes":0,"resident_bytes":0,"uptime_seconds":1}"#;
 
 fn item(key: &Key, keys_only: bool) -> Value {
     let (key, value, revision, lease) = *key;
@@ -77,6 +83,8 @@ fn cluster(request: &Request, meanwhile: &str) -> Step {
         }
         "/v1/moments" => json!({ "revision": 5, "time_ms": 1_577_934_245_000_u64 }),
         "/v1/members" => json!({ "members": [] }),
+        "/v1/status" => return Step::reply(200, STATUS),
+        "/v1/changes" => json!({ "revision": 11, "oldest_revision": 1, "changes": [], "next": null }),
         "/v1/leases/8" => json!({ "revision": 9, "id": 8, "ttl": 5, "granted_ttl": 10 }),
         "/v1/leases/7" => return Step::error(404, "lease_not_found"),
         _ => return Step::error(404, "not_found"),
@@ -130,11 +138,6 @@ async fn put_back(node: &Scripted, captured: &mut Captured, more: &[&str]) -> Ex
 
 #[tokio::test]
 async fn keys_out_of_an_archive_are_those_of_the_running_cluster() {
-    const STATUS: &str = r#"{"node_id":1,"cluster_id":"00000000000000ab","version":"0.1.0","addr":"a:1",
-        "http_addr":"a:1","role":"leader","term":1,"leader_id":1,"last_log_index":1,"committed_index":1,
-        "applied_index":1,"snapshot_index":null,"purged_index":null,"revision":1,"compacted_revision":0,
-        "state_hash":"0000000000000000","data_bytes":0,"resident_bytes":0,"uptime_seconds":1}"#;
-
     let node = Scripted::steps([Step::reply(200, STATUS)]).await;
     // A folder is an archive, which may have several clusters.
     let line = ["undo", "k", "--archive", env!("CARGO_MANIFEST_DIR"), "--endpoints", node.addr()];
@@ -437,4 +440,72 @@ async fn a_change_of_the_lease_alone_is_undone_unless_the_old_lease_has_ended() 
         let leases: Vec<_> = writes(&node).iter().map(|write| write.contains(r#""lease":8"#)).collect();
         assert_eq!(leases, Vec::from_iter(shown.map(|_| old == 8)));
     }
+}
+
+/// Starts a cluster whose revision is 9 at the preview and `revision` afterwards, and whose list of changes
+/// is `page` for the revisions up to 10. The undo's first transaction gets revision 11.
+async fn with_changes(revision: i64, page: Value) -> Scripted {
+    let mut revisions = std::iter::once(NOW.0).chain(std::iter::repeat(revision));
+    Scripted::start(move |request| {
+        let target = request.target.as_str();
+        if target.starts_with("/v1/kv") && !target.contains("revision=") {
+            Step::reply(200, json!({ "revision": revisions.next(), "items": [], "more": false }).to_string())
+        } else if target.starts_with("/v1/changes") && target.contains("after=9&before=11") {
+            Step::reply(200, page.to_string())
+        } else if target.starts_with("/v1/history/c?before=11") {
+            let versions = json!([{ "revision": 10, "type": "delete" }]);
+            let history =
+                json!({ "revision": 11, "compacted_revision": 0, "versions": versions, "more": true });
+            Step::reply(200, history.to_string())
+        } else {
+            cluster(request, "")
+        }
+    })
+    .await
+}
+
+fn deletion_of_c(count: u64, keys: &Value) -> Value {
+    let change = json!({ "revision": 10, "count": count, "prefix": "c", "keys": keys });
+    json!({ "revision": 10, "oldest_revision": 1, "changes": [change], "next": null })
+}
+
+#[tokio::test]
+async fn key_put_and_deleted_after_the_preview_is_not_restored() {
+    // The list of changes names the key, or is truncated before it.
+    for page in [deletion_of_c(1, &json!([{ "key": "c" }])), deletion_of_c(2, &json!([{ "key": "c2" }]))] {
+        let (node, mut captured) = (with_changes(10, page).await, Captured::default());
+        assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
+        assert!(captured.err().contains("left alone: c\n"), "{}", captured.err());
+        let [write] = <[String; 1]>::try_from(writes(&node)).unwrap();
+        assert!(write.contains("old") && !write.contains("gone"), "{write}");
+    }
+}
+
+#[tokio::test]
+async fn key_put_and_deleted_just_before_the_transaction_is_deleted_again() {
+    let node = with_changes(9, deletion_of_c(1, &json!([{ "key": "c" }]))).await;
+    let mut captured = Captured::default();
+    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::ConditionFailed);
+    assert!(captured.out().ends_with("put back 2 keys at revision 11\n"), "{}", captured.out());
+    let [_, revert] = <[String; 2]>::try_from(writes(&node)).unwrap();
+    let compare = json!({ "key": "c", "target": "mod_revision", "relation": "=", "number": 11 });
+    let expected = json!([{ "txn": { "compare": [compare], "then": [{ "delete": { "key": "c" } }] } }]);
+    assert_eq!(serde_json::from_str::<Value>(&revert).unwrap()["then"][0]["txn"]["then"], expected);
+}
+
+#[tokio::test]
+async fn compaction_that_may_hide_a_deletion_stops_before_the_first_write_and_keeps_the_plan() {
+    let node = with_changes(10, json!({ "revision": 10, "oldest_revision": 10, "changes": [] })).await;
+    let home = tempfile::tempdir().unwrap();
+    let environment = Environment { state_home: Some(home.path().into()), ..Environment::default() };
+    let mut captured = Captured { environment: environment.clone(), ..Captured::default() };
+    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Failed);
+    assert!(captured.err().contains("nothing was changed; run it again"), "{}", captured.err());
+    assert!(writes(&node).is_empty());
+
+    let mut captured = Captured { environment, ..Captured::default() };
+    assert_eq!(put_back(&node, &mut captured, &["--yes"]).await, Exit::Done, "{}", captured.err());
+    assert!(captured.err().contains("warning: a compaction removed"), "{}", captured.err());
+    assert!(captured.out().ends_with("put back 3 keys at revision 11\n"), "{}", captured.out());
+    assert_eq!(std::fs::read_dir(home.path().join("kvorum/undo")).unwrap().count(), 0);
 }

@@ -1,8 +1,8 @@
 //! `undo`: keys put back into the running cluster as they were.
 //!
-//! The keys are compared at fixed revisions, once to show what differs and once more to write it, so that
-//! nothing has to be held and exactly what was shown is written. Keys that are back do not differ any more:
-//! a run that was broken off is repeated as it was, and goes on with the rest.
+//! The keys are compared once, at fixed revisions. The preview goes into a plan on disk, and the writes come
+//! from that plan, so exactly what was shown is written and no write needs the history. A run that was
+//! interrupted is repeated as it was: it finds the plan and resumes, even after a compaction.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -12,11 +12,12 @@ use futures_util::FutureExt as _;
 use kvorum_archive::Target;
 use serde_json::json;
 
-use super::choice::{Choice, Named, Wish};
+use super::choice::{Named, Skipped, Wish};
 use super::line::Repeated;
+use super::plan::{Draft, Plan};
 use super::shown::Printer;
 use super::state::State;
-use super::write::{Part, Writer};
+use super::write::{Part, UNCERTAIN, Writer, uncertain};
 use super::{ArchiveArgs, Stored};
 use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
@@ -36,8 +37,14 @@ old values, whoever changed them. Keys that were created since are left alone, u
 
 A MOMENT is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
 such as +01:00) or '10m ago'. The cluster keeps 24 hours of its past, unless it is configured
-otherwise. Keys whose lease has ended, such as released locks, are left alone unless you add
---ended-leases."
+otherwise.
+
+Keys with a lease, such as locks, belong to running programs: they are listed, and neither restored
+nor deleted. --include-leased restores them one at a time, in the order in which they were created;
+a released lock is then held again. --ended-leases also restores those whose lease has ended.
+
+The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the last write. If the
+undo is interrupted, the same command finishes it, even after a compaction."
 );
 
 /// Arguments of `undo`.
@@ -55,7 +62,10 @@ pub struct UndoArgs {
     /// Also remove or overwrite keys that were created since
     #[arg(long)]
     exact: bool,
-    /// Also bring back keys whose lease has ended; they come back without one, and stay
+    /// Also restore deleted keys whose lease is alive, such as released locks; with --exact, delete new ones
+    #[arg(long)]
+    include_leased: bool,
+    /// As --include-leased, and also restore keys whose lease has ended; they have none then, and stay
     #[arg(long)]
     ended_leases: bool,
     /// Only show what would change
@@ -87,6 +97,35 @@ impl UndoArgs {
         self.stored = Some(open(&self.archive, self.since)?);
         Ok(())
     }
+
+    /// Resolves the moments to revisions.
+    async fn wish(&self) -> Result<Wish, Failure> {
+        let (client, prefix) = (self.client.client()?, bytes(self.prefix.clone()));
+        let now = State::now(&client, &prefix).await?;
+        let past = match (self.stored.clone(), self.since) {
+            (Some(past), _) => State::Stored(past),
+            (None, Some(moment)) => State::at(&client, moment).await?,
+            (None, None) => return Err(Failure::usage("--since is missing").hint("add --since '10m ago'")),
+        };
+        let until = match self.until {
+            Some(moment) => Some(State::at(&client, moment).await?),
+            None => None,
+        };
+        if until.as_ref().is_some_and(|until| until.revision() < past.revision()) {
+            return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
+        }
+        Ok(Wish {
+            prefix,
+            now,
+            past,
+            until,
+            exact: self.exact,
+            include_leased: self.include_leased || self.ended_leases,
+            ended_leases: self.ended_leases,
+            client,
+            leases: RefCell::default(),
+        })
+    }
 }
 
 /// The id of the running cluster, 16 hexadecimal digits; `None` if the node that answers belongs to none.
@@ -112,87 +151,106 @@ async fn cluster_id(args: &ClientArgs, io: &mut Io<'_>) -> Result<Option<String>
 }
 
 pub(crate) async fn undo(args: UndoArgs, io: &mut Io<'_>) -> Result<(), Failure> {
-    let (client, prefix) = (args.client.client()?, bytes(args.prefix));
-    let now = State::now(&client, &prefix).await?;
-    let past = match (args.stored, args.since) {
-        (Some(past), _) => State::Stored(past),
-        (None, Some(moment)) => State::at(&client, moment).await?,
-        (None, None) => return Err(Failure::usage("--since is missing").hint("add --since '10m ago'")),
-    };
-    let until = match args.until {
-        Some(moment) => Some(State::at(&client, moment).await?),
-        None => None,
-    };
-    if until.as_ref().is_some_and(|until| until.revision() < past.revision()) {
-        return Err(Failure::usage("--until is earlier than --since").hint("swap them"));
+    let wish = args.wish().await?;
+    let name = wish.plan_name(wish.client.status().await?.cluster_id.as_deref());
+    let mut saved = Plan::find(&io.environment, &name)?;
+    if let Some(path) = saved.as_ref().and_then(|plan| plan.path.as_ref()).filter(|_| !io.is_json()) {
+        io.note(&format!(
+            "resuming the unfinished undo in {}; remove that file to start over",
+            path.display()
+        ));
     }
-    let wish = Wish {
-        prefix,
-        now,
-        past,
-        until,
-        exact: args.exact,
-        ended_leases: args.ended_leases,
-        client: client.clone(),
-        leases: RefCell::default(),
-    };
-    let (printer, choice) = show(&wish, io).await?;
+    let draft = (!args.dry_run).then(|| Draft::new(&io.environment, &name, wish.now.revision()));
+    let mut draft = draft.transpose()?;
+    let (printer, skipped) = show(&wish, saved.as_mut(), draft.as_mut(), io).await?;
     let count = printer.count();
-    let (_, cluster) = args.client.connection.place(&client);
-    let goes_on = count > 0 && !args.dry_run && (args.yes || confirm(io, count, &wish.past, &cluster)?);
+    let (_, cluster) = args.client.connection.place(&wish.client);
     let mut writer = Writer::new(&wish);
-    if goes_on {
-        let end = write(&mut writer, &wish, count, &mut StopSignals::new()?, io).await;
-        io.clear_progress();
-        end.map_err(|failure| broken_off(failure, &writer, count, &wish))?;
+    match draft {
+        Some(_) if count == 0 => saved.map_or(Ok(()), Plan::remove)?,
+        Some(draft) if args.yes || confirm(io, count, &wish.past, &cluster)? => {
+            let has_parts = draft.has_parts();
+            let mut plan = draft.save()?;
+            // The preview of a resumed undo has warned already, and without a file there is no second run.
+            writer.stops_if_uncertain = saved.is_none() && plan.path.is_some();
+            saved.filter(|saved| saved.path != plan.path).map_or(Ok(()), Plan::remove)?;
+            if has_parts && !io.is_json() {
+                // A process that is killed can give no hint.
+                io.out.flush()?;
+                io.note(&format!("writing in parts; after an interruption, repeat with {}", moments(&wish)));
+            }
+            let end = if skipped.is_uncertain && writer.stops_if_uncertain {
+                Err(uncertain())
+            } else {
+                write(&mut writer, &mut plan, count, &mut StopSignals::new()?, io).await
+            };
+            io.clear_progress();
+            end.map_err(|failure| broken_off(failure, &writer, count, &wish, &plan))?;
+            plan.remove()?;
+        }
+        Some(_) | None => {}
     }
-    printer.end(io, told(&writer, &choice, args.dry_run))?;
+    printer.end(io, told(&writer, &skipped, args.dry_run))?;
     if !io.is_json() && count > 0 {
         io.line(&outcome(&writer))?;
-    }
-    if writer.without_lease > 0 && !io.is_json() {
         io.out.flush()?;
-        let lost = writer.without_lease;
-        io.note(&format!("warning: {lost} of the keys had a lease that has ended, and came back without it"));
+        if writer.without_lease > 0 {
+            let lost = writer.without_lease;
+            io.note(&format!(
+                "warning: {lost} of the keys had a lease that has ended, and came back without it"
+            ));
+        }
+        if writer.is_uncertain() {
+            io.note(&format!("warning: {UNCERTAIN}"));
+        }
     }
     if printer.removed > 1 {
+        let options = args.repeated.bound(&args.client.connection, &wish.client);
         for part in &writer.parts {
-            args.repeated.bound(&args.client.connection, &client).tell_undo(
-                &wish.prefix,
-                part.revision,
-                true,
-                io,
-            )?;
+            options.tell_undo(&wish.prefix, part.revision, true, io)?;
         }
     }
     if writer.left_alone.count == 0 { Ok(()) } else { Err(left_alone(&writer.left_alone)) }
 }
 
-/// Prints what would change, and the keys that would not because they are newer or their lease has ended.
-async fn show<'a>(wish: &'a Wish, io: &mut Io<'_>) -> Result<(Printer, Choice<'a>), Failure> {
+/// Prints what would change and what is left alone, and adds the changes to `draft`.
+async fn show(
+    wish: &Wish,
+    saved: Option<&mut Plan>,
+    mut draft: Option<&mut Draft>,
+    io: &mut Io<'_>,
+) -> Result<(Printer, Skipped), Failure> {
+    let has_end = wish.until.is_some() || saved.is_some();
     // A state that can't be read fails before anything is printed.
-    let mut choice = wish.open().await?;
+    let mut choice = wish.open(saved).await?;
     let mut printer = Printer::new(false);
     Printer::begin(io, &wish.now, &wish.past)?;
-    while let Some(found) = choice.next().await? {
-        printer.print(io, &found)?;
+    while let Some(batch) = choice.next().await? {
+        printer.print(io, &batch.chosen)?;
+        Printer::print_leased(io, &batch.leased)?;
+        if let Some(draft) = &mut draft {
+            batch.chosen.iter().try_for_each(|difference| draft.add(difference))?;
+        }
     }
+    let skipped = choice.finish();
     if !io.is_json() {
         io.line(&if printer.count() == 0 { "nothing to undo".to_owned() } else { printer.summary() })?;
-        if choice.newer.count > 0 {
-            let why = if wish.until.is_some() {
-                "written since"
-            } else {
-                "created since (--exact undoes that too)"
-            };
-            io.line(&format!("left alone, {why}: {}", choice.newer))?;
+        let newer = if has_end { "written since" } else { "created since (--exact undoes that too)" };
+        for (keys, why) in [
+            (&skipped.newer, newer),
+            (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
+            (&skipped.ended, "their lease has ended (--ended-leases brings them back for good)"),
+        ] {
+            if keys.count > 0 {
+                io.line(&format!("left alone, {why}: {keys}"))?;
+            }
         }
-        if choice.ended.count > 0 {
-            let why = "their lease has ended (--ended-leases brings them back for good)";
-            io.line(&format!("left alone, {why}: {}", choice.ended))?;
+        if skipped.is_uncertain {
+            io.out.flush()?;
+            io.note(&format!("warning: {UNCERTAIN}"));
         }
     }
-    Ok((printer, choice))
+    Ok((printer, skipped))
 }
 
 /// Asks whether to write.
@@ -206,47 +264,61 @@ fn confirm(io: &mut Io<'_>, count: u64, past: &State, cluster: &str) -> Result<b
     })
 }
 
-/// Writes all that was shown, until it is told to stop.
+/// Writes the changes of the plan, until a signal arrives.
 async fn write(
     writer: &mut Writer<'_>,
-    wish: &Wish,
+    plan: &mut Plan,
     count: u64,
     stop: &mut StopSignals,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     io.stage_on_terminal("putting back");
-    let mut choice = wish.open().await?;
-    while let Some(found) = choice.next().await? {
-        for difference in found {
-            writer.add(difference).await?;
-            if writer.is_full() {
-                writer.write().await?;
-                io.detail(&format!("{} of {count} keys", writer.written()));
+    let mut last_added = (0, 0);
+    while let Some((rank, difference)) = plan.next()? {
+        if !writer.takes(&difference) {
+            writer.write().await?;
+            plan.record_progress(last_added, writer.no_deletions_until())?;
+            io.detail(&format!("{} of {count} keys", writer.written()));
+            // Between two writes, so that the outcome of each is known.
+            if stop.next().now_or_never().is_some() {
+                return Err(Failure::failed("interrupted", "interrupted"));
             }
         }
-        // Between two writes, so that the fate of each is known.
-        if stop.next().now_or_never().is_some() {
-            return Err(Failure::failed("interrupted", "interrupted"));
-        }
+        writer.add(difference).await?;
+        last_added = rank;
     }
     writer.write().await
 }
 
-/// The failure of a run that has written a part, with the way to the rest.
-fn broken_off(failure: Failure, writer: &Writer<'_>, count: u64, wish: &Wish) -> Failure {
+/// Returns the moments as options with revisions, because a time such as `10m ago` moves.
+fn moments(wish: &Wish) -> String {
+    let until = wish.until.as_ref().map(|until| format!(" --until {}", until.revision())).unwrap_or_default();
+    format!("--since {}{until}", wish.past.revision())
+}
+
+/// Adds to the failure of a write how far the undo has come, and how to finish it.
+fn broken_off(failure: Failure, writer: &Writer<'_>, count: u64, wish: &Wish, plan: &Plan) -> Failure {
     let written = writer.written();
+    let path = plan.path.as_ref().map(|path| path.display().to_string());
+    let rest = match &path {
+        Some(path) => format!("it goes on with what is left, even after a compaction, from {path}"),
+        None => "it goes on with what is left".to_owned(),
+    };
+    let again = format!("run it again with {} and the same other options: {rest}", moments(wish));
+    let failure =
+        failure.with(json!({ "written": written, "left": count.saturating_sub(written), "plan": path }));
     let is_unknown = failure.is_outcome_unknown();
     if written == 0 && !is_unknown {
-        return failure.after("nothing was changed");
+        // The failure keeps its own hint, which says how to remove the cause.
+        return failure.after("nothing was changed").after(&again);
     }
     let told = format!("{written} of {count} keys are back");
     let told = if is_unknown { format!("{told}, and some of the others may be") } else { told };
-    let details = json!({ "written": written, "left": count.saturating_sub(written) });
-    // A time that was counted from now means another revision by then.
-    let until = wish.until.as_ref().map(|until| format!(" --until {}", until.revision())).unwrap_or_default();
-    let hint =
-        format!("run it again with --since {}{until}: it goes on with what is left", wish.past.revision());
-    failure.after(&told).with(details).hint(hint)
+    let failure = failure.after(&told).hint(again);
+    if writer.left_alone.count == 0 {
+        return failure;
+    }
+    failure.after(&format!("left alone, written meanwhile: {}", writer.left_alone))
 }
 
 /// The written keys, for people.
@@ -265,15 +337,18 @@ fn outcome(writer: &Writer<'_>) -> String {
 }
 
 /// The written keys, for programs.
-fn told(writer: &Writer<'_>, choice: &Choice<'_>, dry_run: bool) -> Object {
+fn told(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object {
     let parts = writer.parts.iter().map(|part| json!({ "revision": part.revision, "keys": part.keys }));
     Object::new(
         json!({ "written": writer.written(), "without_lease": writer.without_lease, "dry_run": dry_run }),
     )
     .with("parts", parts.collect::<Vec<_>>())
     .with("left_alone", writer.left_alone.json())
-    .with("newer", choice.newer.json())
-    .with("lease_ended", choice.ended.json())
+    .with("newer", skipped.newer.json())
+    .with("leased", skipped.leased.json())
+    .with("lease_ended", skipped.ended.json())
+    .with("skipped", skipped.newer.count + skipped.leased.count + skipped.ended.count)
+    .with("history_incomplete", skipped.is_uncertain || writer.is_uncertain())
 }
 
 /// The failure to put back keys that somebody has written meanwhile.

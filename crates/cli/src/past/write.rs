@@ -4,6 +4,10 @@
 //! is still the one that was compared. So a key that somebody has written meanwhile stays as it is, and all
 //! others of a transaction come back at one revision. The inner ones are grouped, since each list of a
 //! transaction has a bound.
+//!
+//! That guard cannot see a put followed by a delete, so the history is checked before each transaction, and
+//! again after it for the revisions in between. A leased key is created by a transaction of its own:
+//! contenders for a lock that shared a create revision would each be first in the queue.
 
 use std::mem;
 
@@ -15,6 +19,8 @@ use serde_json::Value;
 
 use super::choice::{Named, Wish};
 use super::compare::Difference;
+use super::deletions::Deletions;
+use super::state::current_revision;
 use crate::failure::Failure;
 
 /// Keys of one transaction: the cluster remembers the answer to so many for a call whose answer was lost.
@@ -35,14 +41,33 @@ struct Change {
     expected: i64,
     /// The value and the lease that come back; `None` deletes the key.
     past: Option<(Bytes, Option<i64>)>,
+    /// The key comes back without the lease that it had.
+    has_lost_lease: bool,
+}
+
+/// The size of some changes, as one transaction.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Load {
+    keys: usize,
+    bytes: usize,
+    /// One of the changes needs a revision of its own.
+    is_exclusive: bool,
+}
+
+impl Load {
+    pub(super) fn add(&mut self, difference: &Difference) {
+        let value = difference.to.as_ref().map_or(0, |item| item.value().len());
+        self.keys += 1;
+        self.bytes += 2 * difference.key.len() + value + BYTES_OF_ONE;
+        self.is_exclusive |= difference.queue_position().is_some();
+    }
+
+    pub(super) fn exceeds_transaction(self) -> bool {
+        self.keys > 1 && (self.keys > KEYS_AT_ONCE || self.bytes > BYTES_AT_ONCE || self.is_exclusive)
+    }
 }
 
 impl Change {
-    fn bytes(&self) -> usize {
-        let value = self.past.as_ref().map_or(0, |(value, _)| value.len());
-        2 * self.key.len() + value + BYTES_OF_ONE
-    }
-
     fn guarded(&self) -> Operation {
         let unchanged = Compare::new(&self.key, Relation::Equal, Target::ModRevision(self.expected));
         let write = match &self.past {
@@ -67,7 +92,11 @@ pub(super) struct Part {
 pub(super) struct Writer<'a> {
     wish: &'a Wish,
     waiting: Vec<Change>,
-    bytes: usize,
+    load: Load,
+    /// The deletions since the preview.
+    deletions: Deletions<'a>,
+    /// Fails before the first write if a compaction may hide deletions since the preview.
+    pub(super) stops_if_uncertain: bool,
     pub(super) parts: Vec<Part>,
     /// Keys that somebody has written meanwhile, or whose lease has ended meanwhile.
     pub(super) left_alone: Named,
@@ -80,7 +109,9 @@ impl<'a> Writer<'a> {
         Self {
             wish,
             waiting: Vec::new(),
-            bytes: 0,
+            load: Load::default(),
+            deletions: Deletions::new(&wish.client, &wish.prefix, wish.now.revision()),
+            stops_if_uncertain: false,
             parts: Vec::new(),
             left_alone: Named::default(),
             without_lease: 0,
@@ -92,34 +123,53 @@ impl<'a> Writer<'a> {
         self.parts.iter().map(|part| part.keys).sum()
     }
 
-    /// Whether no more keys go with those that wait to be written.
-    pub(super) fn is_full(&self) -> bool {
-        self.waiting.len() >= KEYS_AT_ONCE || self.bytes >= BYTES_AT_ONCE
+    /// Returns whether a compaction may have hidden the deletion of a key that was then restored.
+    pub(super) fn is_uncertain(&self) -> bool {
+        self.deletions.is_uncertain
+    }
+
+    /// Returns the revision up to which no client has deleted a key since the preview, if that is certain.
+    pub(super) fn no_deletions_until(&self) -> Option<i64> {
+        self.deletions.none_until()
+    }
+
+    /// Returns whether `difference` fits into one transaction with the changes that wait to be written.
+    pub(super) fn takes(&self, difference: &Difference) -> bool {
+        let mut load = self.load;
+        load.add(difference);
+        !load.exceeds_transaction()
     }
 
     /// Adds a key that is to be as in the state `to` of the difference, and was compared with `from`.
     pub(super) async fn add(&mut self, difference: Difference) -> Result<(), Failure> {
         let has_lost_lease = self.wish.has_lost_lease(&difference).await?;
-        self.without_lease += u64::from(has_lost_lease);
+        self.load.add(&difference);
         let Difference { key, from, to } = difference;
         let past = to.map(|item| (item.value.unwrap_or_default(), item.lease.filter(|_| !has_lost_lease)));
-        let change = Change { key, expected: from.map_or(0, |from| from.mod_revision), past };
-        self.bytes += change.bytes();
-        self.waiting.push(change);
+        self.waiting.push(Change {
+            key,
+            expected: from.map_or(0, |from| from.mod_revision),
+            past,
+            has_lost_lease,
+        });
         Ok(())
     }
 
     /// Writes what waits: all at one revision, unless the cluster takes only less at once.
     pub(super) async fn write(&mut self) -> Result<(), Failure> {
-        self.bytes = 0;
+        self.load = Load::default();
         let mut waiting = vec![mem::take(&mut self.waiting)];
         while let Some(mut changes) = waiting.pop() {
+            self.drop_deleted(&mut changes).await?;
             if changes.is_empty() {
                 continue;
             }
             let outcome = self.wish.client.txn(&transaction(&changes)).await;
             match outcome {
-                Ok(answer) => self.note(changes, &answer)?,
+                Ok(answer) => {
+                    let written = self.note(changes, &answer)?;
+                    self.revert_deleted(&written, answer.revision).await?;
+                }
                 Err(Error::Api { code, .. }) if changes.len() > 1 && TOO_MUCH.contains(&code.as_str()) => {
                     let second = changes.split_off(changes.len() / 2);
                     waiting.extend([second, changes]);
@@ -135,6 +185,48 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Leaves alone the keys that a client has put and deleted since the preview.
+    async fn drop_deleted(&mut self, changes: &mut Vec<Change>) -> Result<(), Failure> {
+        let absent = absent_keys(changes);
+        if absent.is_empty() {
+            return Ok(());
+        }
+        self.deletions.advance(current_revision(&self.wish.client, &self.wish.prefix).await?).await?;
+        let deleted = self.deletions.among(&absent).await?;
+        if self.deletions.is_uncertain && self.stops_if_uncertain && self.parts.is_empty() {
+            return Err(uncertain());
+        }
+        for change in changes.extract_if(.., |change| deleted.contains(&change.key)) {
+            self.left_alone.add(change.key);
+        }
+        Ok(())
+    }
+
+    /// Deletes again the keys that a client put and deleted between the last check and the transaction at
+    /// `revision`, which made the changes `written`.
+    async fn revert_deleted(&mut self, written: &[Change], revision: i64) -> Result<(), Failure> {
+        if written.is_empty() {
+            return Ok(());
+        }
+        if self.deletions.advance(revision - 1).await? {
+            let deleted = self.deletions.among(&absent_keys(written)).await?;
+            let deletion = |key| Change { key, expected: revision, past: None, has_lost_lease: false };
+            let deletions: Vec<_> = deleted.into_iter().map(deletion).collect();
+            if !deletions.is_empty() {
+                self.wish.client.txn(&transaction(&deletions)).await?;
+            }
+            if let Some(part) = self.parts.last_mut() {
+                part.keys -= deletions.len() as u64;
+            }
+            self.parts.pop_if(|part| part.keys == 0);
+            for change in deletions {
+                self.left_alone.add(change.key);
+            }
+        }
+        self.deletions.skip_own(revision);
+        Ok(())
+    }
+
     /// Takes the changes with a lease that has ended since out, or only their lease if that is wanted.
     /// Answers whether any had it.
     fn detach(&mut self, changes: &mut Vec<Change>, ended: Option<&Value>) -> bool {
@@ -145,9 +237,8 @@ impl<'a> Writer<'a> {
                 return true;
             }
             had_it = true;
-            if self.wish.ended_leases {
-                self.without_lease += 1;
-            } else {
+            change.has_lost_lease = true;
+            if !self.wish.ended_leases {
                 self.left_alone.add(change.key.clone());
             }
             self.wish.ended_leases
@@ -155,8 +246,8 @@ impl<'a> Writer<'a> {
         had_it
     }
 
-    /// Notes what came of a transaction.
-    fn note(&mut self, changes: Vec<Change>, answer: &TxnAnswer) -> Result<(), Failure> {
+    /// Records the outcome of a transaction, and returns the changes that it made.
+    fn note(&mut self, changes: Vec<Change>, answer: &TxnAnswer) -> Result<Vec<Change>, Failure> {
         let done: Vec<bool> = answer.results.iter().flat_map(inner).map(succeeded).collect();
         if done.len() != changes.len() {
             let message = format!("{} keys were written, and {} are answered for", changes.len(), done.len());
@@ -166,11 +257,30 @@ impl<'a> Writer<'a> {
         if keys > 0 {
             self.parts.push(Part { revision: answer.revision, keys });
         }
-        for (change, _) in changes.into_iter().zip(done).filter(|(_, done)| !done) {
-            self.left_alone.add(change.key);
+        let mut written = Vec::new();
+        for (change, done) in changes.into_iter().zip(done) {
+            if done {
+                self.without_lease += u64::from(change.has_lost_lease);
+                written.push(change);
+            } else {
+                self.left_alone.add(change.key);
+            }
         }
-        Ok(())
+        Ok(written)
     }
+}
+
+/// The reason why an undo may restore a key that was deleted on purpose.
+pub(super) const UNCERTAIN: &str = "a compaction removed the history that shows whether a client has put and deleted some of these keys since";
+
+/// Returns the failure of an undo that stops so that the user can decide whether to go on.
+pub(super) fn uncertain() -> Failure {
+    Failure::failed("compacted", UNCERTAIN)
+}
+
+/// Returns the keys that the changes expect to be absent.
+fn absent_keys(changes: &[Change]) -> Vec<Bytes> {
+    changes.iter().filter(|change| change.expected == 0).map(|change| change.key.clone()).collect()
 }
 
 /// One transaction of many, as wide as it is deep.
