@@ -47,6 +47,13 @@ export function t(key, values = {}) {
 export const explain = ({ code, message }) => (texts.has(`error.${code}`) && t(`error.${code}`))
   || message.replace(/^./, (letter) => letter.toUpperCase());
 
+// describeMismatch returns the values for the text `config.mismatch`, and the commands that fix the mismatch.
+export function describeMismatch({ setting, values }) {
+  const parts = values.map(({ value, nodes }) =>
+    t('config.value', { value: value === 'unset' ? t('config.unset') : value, n: nodes.length, ids: nodes.join(', ') }));
+  return [{ id: setting, setting, values: parts.join('; ') }, 'editor /etc/kvorum/kvorum.toml\nsystemctl restart kvorum'];
+}
+
 add('place.', {
   cluster: ['Cluster', '集群'],
   keys: ['Keys', '键'],
@@ -123,7 +130,14 @@ add('', {
   changed: ['changed', '修改'],
   deleted: ['deleted', '删除'],
 });
+add('config.', {
+  mismatch: ['{setting} differs between nodes: {values}. Set the same value on all nodes, and restart the changed nodes one at a time.', '各节点的 {setting} 不一致：{values}。请在所有节点上设置相同的值，并逐个重启修改过的节点。'],
+  value: ['{value} on {n|node|nodes} {ids}', '节点 {ids} 为 {value}'],
+  unset: ['unset', '未设置'],
+});
 add('archive.', {
+  stopped: ['Continuous backup has stopped: {reason}', '持续备份已停止：{reason}'],
+  fault: ['Backup fault on node {id}: {reason}', '节点 {id} 的备份故障：{reason}'],
   late: ['The archive is {span} behind. Newer writes would be lost with the cluster.', '归档落后 {span}。若集群丢失，其后的写入也会丢失。'],
   unproven: ['The last test restore failed or is over two days old. Make backups yourself until one succeeds.', '上次恢复测试失败或已超过两天。测试成功之前，请自行备份。'],
 });

@@ -18,6 +18,7 @@ mod network;
 mod options;
 mod raft;
 mod security;
+mod shared;
 mod storage;
 mod tls;
 
@@ -49,6 +50,7 @@ pub use options::{
 };
 pub use raft::RaftConfig;
 pub use security::SecurityConfig;
+pub(crate) use shared::UNSET;
 pub use storage::{LEAST_QUOTA_BYTES, StorageConfig};
 pub use tls::{Tls, TlsIdentity, TlsSide};
 

@@ -100,6 +100,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
     data.write_operator_token(&token)?;
     service.trust_operator(token);
     service.keep_timeline();
+    service.monitor_config();
     connections.keep_by(&service, service.gate.refusals.clone());
 
     let origins = Arc::new(origins(config));

@@ -3,7 +3,7 @@
 
 import { get, nameOf, poll } from '../api.js';
 import { badge, code, count, field, h, head, icon, input, panel, quoted, s, span, time, undoing, update } from '../dom.js';
-import { add, explain, t } from '../words.js';
+import { add, describeMismatch, explain, t } from '../words.js';
 
 const PAUSE = 10_000;
 const [SECOND, MINUTE, DAY] = [1_000, 60_000, 86_400_000];
@@ -14,6 +14,7 @@ add('backups.', {
   soon: ['Nothing can be restored yet', '尚无可恢复的数据'],
   none: ['There is no archive', '尚未配置归档'],
   option: ['Start all nodes with the same bucket or shared folder to restore any moment:', '以同一存储桶或共享目录启动所有节点，即可恢复到任意时刻：'],
+  elsewhere: ['This node has no backup_to. Open another node to see what can be restored.', '此节点未设置 backup_to。请打开其他节点查看可恢复的数据。'],
   lead: ['{target} is {span} behind.', '{target} 落后 {span}。'],
   good: [' The test restore of {time} succeeded, with {keys} keys.', '{time} 的恢复测试成功，共 {keys} 个键。'],
   untested: [' No test restore yet.', '尚未进行恢复测试。'],
@@ -30,15 +31,22 @@ const near = (windows, ms) => windows.map(({ from, to }) => Math.min(Math.max(ms
   .reduce((best, one) => (Math.abs(one - ms) < Math.abs(best - ms) ? one : best));
 
 // troubles gives `[words, the node's own, command]` for each.
-function troubles({ lag_ms: lag, failure, windows, last_check: test }, now) {
+function troubles({ lag_ms: lag, failure, fault, stopped, mismatches = [], windows, last_check: test }, now) {
   const save = 'kvorum backup create /backup';
   const late = lag > 5 * MINUTE && t('archive.late', { span: span(lag / SECOND) });
   const isProven = !test || (!test.failure && now - test.ended_ms < 2 * DAY);
+  const differing = mismatches.filter(({ setting }) => setting.startsWith('backup_')).map(describeMismatch);
   return [
+    stopped && [t('archive.stopped', { reason: stopped }), null, save],
+    ...differing.map(([values, command]) => [t('config.mismatch', values), null, command]),
+    fault && fault !== failure && [null, fault, save],
     (late || (failure && windows.length > 0)) && [late, failure, failure ? save : 'kvorum status'],
     !isProven && [t('archive.unproven'), test.failure, save],
   ].filter(Boolean);
 }
+
+const troubleList = (found) => h('ul.troubles', found.map(([why, told, command]) =>
+  h('li.warn', icon('warn'), h('div', why && h('p', why), told && h('p', told), code(command)))));
 
 // localOf writes a moment as the field has it, and zoneOf the time zone of that.
 const localOf = (ms) => new Date(ms - new Date(ms).getTimezoneOffset() * MINUTE).toISOString().slice(0, -1);
@@ -101,6 +109,14 @@ export function show(place, { root, title, signal }) {
   poll(PAUSE, signal, async () => {
     const { ok, data, error } = await get('/v1/backup/status', { signal });
     if (signal.aborted || (status && error?.code === 'unreachable')) return;
+    // The other nodes may have an archive.
+    const elsewhere = ok && !data.target ? troubles(data, Date.now()) : [];
+    if (elsewhere.length) {
+      title(t('backups.bad'));
+      update(top, head(t('backups.bad'), t('backups.elsewhere')), troubleList(elsewhere));
+      update(body);
+      return;
+    }
     if (!ok || !data.target) {
       update(top, head(ok ? t('backups.none') : t('place.backups'), ok ? t('backups.option') : explain(error)));
       update(body, ok && code('--backup-to s3://BUCKET/PREFIX'));
@@ -118,8 +134,7 @@ export function show(place, { root, title, signal }) {
     title(words);
     update(top, head(words, [t('backups.lead', { target, span: span(lag / SECOND) }),
       !test ? t('backups.untested') : !test.failure && t('backups.good', { time: time(test.ended_ms), keys: count(test.keys) })]),
-    h('ul.troubles', found.map(([why, told, command]) =>
-      h('li.warn', icon('warn'), h('div', why && h('p', why), told && h('p', told), code(command))))));
+    troubleList(found));
     update(body, windows.length > 0 ? line : failure);
     if (windows.length) pick(chosen ?? windows.at(-1).to.time_ms);
   });

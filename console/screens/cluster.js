@@ -3,7 +3,7 @@
 import { everywhere, get, originOf, poll, session, votesOf } from '../api.js';
 import { lineChart } from '../chart.js';
 import { badge, button, code, count, h, head, icon, panel, s, size, span, table, time, took, update } from '../dom.js';
-import { add, explain, t } from '../words.js';
+import { add, describeMismatch, explain, t } from '../words.js';
 
 const PAUSE = 3_000;
 // The charts are as wide as the time that has figures, and at LEAST a minute. The last GAPS are told in words.
@@ -87,7 +87,7 @@ function figure(text, name) {
 
 // troubles finds them in an answer of `/v1/members` and in texts of `/metrics`, the worst first. Their steps are
 // commands, of which mostly the first suffices.
-function troubles({ leader_id: leader, members }, texts, rate, now) {
+function troubles({ leader_id: leader, members, ...check }, texts, rate, now) {
   const found = [];
   const tell = (level, key, values, ...steps) => found.push({ level, key, values, steps });
   const votes = votesOf(members);
@@ -133,6 +133,10 @@ kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/li
     const ids = open.filter((one) => one.message + one.command === words).map(({ id }) => id);
     tell('warn', 'open', { id: words, ids: ids.join(', '), n: ids.length, reason: message }, command);
   }
+
+  if (check.backup_stopped) tell('bad', 'archive.stopped', { reason: check.backup_stopped }, 'kvorum backup status');
+  for (const mismatch of check.mismatches ?? []) tell('warn', 'config.mismatch', ...describeMismatch(mismatch));
+  for (const { node_id: id, message: reason } of check.backup_faults ?? []) tell('warn', 'archive.fault', { id, reason }, 'kvorum backup status');
 
   const told = (name) => texts.map((text) => figure(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
   const late = Math.min(...told('lag_seconds'));

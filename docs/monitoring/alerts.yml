@@ -241,6 +241,30 @@ groups:
             file: the node picks it up without a restart.
           runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumcertificateends
 
+      - alert: KvorumConfigMismatch
+        expr: max by (job, setting, values) (kvorum_config_mismatch) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The nodes of {{ $labels.job }} differ in {{ $labels.setting }}.
+          description: >-
+            {{ $labels.setting }} is {{ $labels.values }}. Set the same value on all nodes, and restart
+            the changed nodes one at a time. `kvorum status` says what is at risk.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconfigmismatch
+
+      - alert: KvorumBackupStopped
+        expr: max by (job) (kvorum_backup_stopped) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Continuous backup of {{ $labels.job }} has stopped.
+          description: >-
+            The leader has no backup_to or cannot write to the archive, so new writes are not backed up.
+            `kvorum backup status` names the node and the cause.
+          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupstopped
+
       - alert: KvorumBackupLate
         expr: min by (job) (kvorum_backup_lag_seconds) > 300
         for: 5m

@@ -35,12 +35,13 @@ impl Site {
     /// When there can be no such target, or it is missing.
     pub(super) async fn open(&self, makes_folder: bool) -> Result<Archive, ArchiveError> {
         let Self { config, cluster_id } = self.clone();
-        let location = config.target.clone();
+        let location = config.redacted_target();
         // A folder on another machine may not answer, and the system's authorities are read from files.
         let opening = tasks::spawn_blocking(move || {
+            Target::normalize(&config.target)?;
             if !makes_folder && !Target::is_target(&config.target) {
                 let reason = "there is no such folder; is its disk mounted?".to_owned();
-                return Err(ArchiveError::Location { location: config.target, reason });
+                return Err(ArchiveError::Location { location: config.redacted_target(), reason });
             }
             Target::open(&config.target, config.key).map(|target| target.archive(&cluster_id))
         });
@@ -106,7 +107,8 @@ impl Surveys {
             // By itself, so that it ends also if nobody waits for it any more: the next one would begin anew.
             runtime.spawn(async move {
                 let seen = tokio::time::timeout(PATIENCE, Seen::of(&site)).await;
-                let silent = || format!("{} was not listed within {PATIENCE:?}", site.config.target);
+                let silent =
+                    || format!("{} was not listed within {PATIENCE:?}", site.config.redacted_target());
                 surveys.note(seen.unwrap_or_else(|_| Seen::nothing(silent())));
             });
         }

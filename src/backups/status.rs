@@ -14,6 +14,8 @@ use super::Backups;
 use super::listing::{Listing, Site};
 use super::revision_times::unix_ms;
 use crate::deadline::millis;
+use crate::members::config_check::Mismatch;
+use crate::members::status::ArchiverStatus;
 use crate::metrics::Figures;
 
 /// The archive of the cluster, as the answering node knows it.
@@ -22,7 +24,8 @@ pub struct BackupStatus {
     /// The cluster by the name of its folder in the archive: 16 hexadecimal digits, which are its id, and 8
     /// more behind a dash if another cluster with that id has archived there before.
     pub cluster_id: Option<String>,
-    /// The bucket or folder of the archive; absent if this node has none, and then all else says nothing.
+    /// The bucket or folder of the archive; absent if this node has none, and then only `fault`, `stopped`
+    /// and `mismatches` are meaningful.
     pub target: Option<String>,
     /// The last moment that can be restored, in milliseconds of Unix time; absent until one is known.
     pub last_moment_ms: Option<u64>,
@@ -42,6 +45,11 @@ pub struct BackupStatus {
     pub failure: Option<String>,
     /// The trouble with the archive that lasts until somebody fixes it, and how to.
     pub fault: Option<String>,
+    /// Why the cluster is not archiving now, whichever node is the cause, and what to do; null if it is
+    /// archiving, or no member has `backup_to`.
+    pub stopped: Option<String>,
+    /// The cluster-wide settings whose values differ between members.
+    pub mismatches: Vec<Mismatch>,
 }
 
 /// Two moments between which each one can be restored.
@@ -104,7 +112,7 @@ impl Backups {
     pub(crate) async fn backup_status(&self, patience: Duration) -> BackupStatus {
         let mut status = BackupStatus { cluster_id: self.node.cluster_id(), ..BackupStatus::default() };
         let Some(config) = &self.node.config.archive else { return status };
-        status.target = Some(config.target.clone());
+        status.target = Some(config.redacted_target());
         let found = match self.archive_site() {
             // There is an answer also where the target gives none.
             Some(site) => {
@@ -131,6 +139,11 @@ impl Backups {
         status
     }
 
+    /// Returns the state of this node's archiver; `None` without `backup_to`.
+    pub(crate) fn archiver_status(&self) -> Option<ArchiverStatus> {
+        self.node.config.archive.as_ref().map(|_| self.archivist.figures().status(unix_ms()))
+    }
+
     /// The last moment that is in the archive, in milliseconds of Unix time, as far as this node knows.
     fn last_archived_ms(&self, found: &Listing) -> Option<u64> {
         let shipped = self.archivist.figures().last_shipped_ms;
@@ -145,15 +158,15 @@ impl Backups {
         last_moment.map_or_else(|| millis(self.started.elapsed()), lag)
     }
 
-    /// The figures of the archive, if there is one.
-    pub(crate) fn backup_figures(&self, out: &mut Figures) {
+    /// The figures of the archive, if there is one. `member_has_fault` is true if any member cannot use it.
+    pub(crate) fn backup_figures(&self, out: &mut Figures, member_has_fault: bool) {
         if self.node.config.archive.is_none() {
             return;
         }
         let (shipped, found) = (self.archivist.figures(), self.surveys.latest());
         let lag = self.archive_lag_ms(self.last_archived_ms(&found)) / 1_000;
         out.gauge("backup_lag_seconds", "Age of the newest moment in the archive", lag);
-        let has_fault = u64::from(shipped.fault.is_some());
+        let has_fault = u64::from(member_has_fault || shipped.fault.is_some());
         out.gauge(
             "backup_fault",
             "Whether something is wrong with the archive until somebody fixes it",

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvorum_archive::Key;
+use kvorum_archive::{Key, Target};
 
-use super::{ConfigError, Options, named};
+use super::{ConfigError, Options, UNSET, named};
 
 const DAY_SECONDS: u64 = 24 * 3_600;
 
@@ -55,6 +55,23 @@ impl ArchiveConfig {
             key_file,
         }))
     }
+
+    /// Returns the target without credentials, for logs and responses.
+    pub(crate) fn redacted_target(&self) -> String {
+        Target::redact(&self.target)
+    }
+
+    /// Returns the archive's part of [`Config::shared_settings`](super::Config::shared_settings).
+    pub(super) fn shared_settings(&self) -> [(&'static str, String); 4] {
+        let target = Target::normalize(&self.target).unwrap_or_else(|_| self.target.clone());
+        let key = self.key.as_ref().map(|key| format!("key with fingerprint {}", key.fingerprint()));
+        [
+            ("backup_to", Target::redact(&target)),
+            ("backup_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
+            ("backup_keep_days", (self.keep.as_secs() / DAY_SECONDS).to_string()),
+            ("backup_interval_seconds", self.interval.as_secs().to_string()),
+        ]
+    }
 }
 
 /// Refuses what can be neither a bucket nor a folder. Whether it can be written is found out later.
@@ -67,7 +84,11 @@ fn check_target(target: &str) -> Result<(), ConfigError> {
     };
     let bound =
         "must be a bucket, as in s3://backups/kv, or a folder that all nodes share, as in /mnt/backups";
-    if is_right { Ok(()) } else { Err(ConfigError::value("backup_to", format!("{target:?}"), bound)) }
+    if is_right {
+        Ok(())
+    } else {
+        Err(ConfigError::value("backup_to", format!("{:?}", Target::redact(target)), bound))
+    }
 }
 
 /// The file stands for the key that was read from it.

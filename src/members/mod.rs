@@ -6,12 +6,13 @@
 //! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
 //! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
 //! 3. `changes`: a change as a whole, wherever it is asked for.
-//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level` and
-//!    `list`: the users of all that.
+//! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level`,
+//!    `config_check` and `list`: the users of all that.
 
 pub(crate) mod calls;
 pub(crate) mod census;
 pub mod changes;
+pub mod config_check;
 pub mod greeting;
 pub(crate) mod join_request;
 pub mod list;

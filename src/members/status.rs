@@ -1,5 +1,6 @@
 //! The status of a node: its own account of itself, which members ask each other for.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -95,6 +96,12 @@ pub struct Status {
     /// How another cluster was made of what a member had, which has left this one; absent if none is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded: Option<String>,
+    /// Its values of the settings that must be equal on all members, by option name; without secrets.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
+    /// The state of its archiver; absent without `backup_to`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archiver: Option<ArchiverStatus>,
     /// The ways in which it is open to strangers beyond its own machine.
     #[serde(default)]
     pub open: Vec<Opening>,
@@ -109,6 +116,24 @@ pub struct Opening {
     pub message: String,
     /// The command for that.
     pub command: String,
+}
+
+/// The state of one node's archiver, which writes the archive on the leader and reads it on other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ArchiverStatus {
+    /// The target directory with symbolic links resolved; null for a bucket, and until it is opened.
+    pub resolved_target: Option<String>,
+    /// Why its last attempt failed. On the leader this means that nothing is being archived.
+    pub error: Option<String>,
+    /// A problem that lasts until an operator fixes it.
+    pub fault: Option<String>,
+    /// The age of the newest moment that it has seen in the archive, in milliseconds.
+    pub lag_ms: Option<u64>,
+    /// Milliseconds since it first saw the cluster's archive in the target.
+    pub found_ms_ago: Option<u64>,
+    /// Milliseconds since it last looked for that archive, if it found none.
+    pub missing_ms_ago: Option<u64>,
 }
 
 /// An alarm that is raised.

@@ -121,7 +121,7 @@ impl Service {
         let mut figures = Figures::default();
         self.raft_figures(&mut figures);
         self.storage_figures(&mut figures);
-        self.backups.backup_figures(&mut figures);
+        self.config_figures(&mut figures, *sight != Sight::Outside);
         self.request_figures(&mut figures);
         self.peer_figures(&mut figures);
         self.watch_figures(&mut figures);

@@ -15,6 +15,7 @@ pub mod status;
 pub mod writes;
 
 mod check;
+mod config_monitor;
 mod credentials;
 mod first_root;
 mod login;
@@ -27,6 +28,8 @@ mod stats;
 mod timeline;
 
 use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use self::logins::Logins;
 use self::stats::Stats;
@@ -42,6 +45,7 @@ use crate::leases::Leases;
 pub use crate::leases::renewals::LeaseRenewed;
 use crate::local::LocalNode;
 use crate::members::Members;
+use crate::members::config_check::ConfigCheck;
 pub use crate::members::join_request::{Application, NotTakenIn};
 pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};
@@ -75,6 +79,8 @@ pub struct Service {
     /// The bounds that calls meet.
     pub gate: Arc<Gate>,
     stats: Stats,
+    /// The result of the last periodic comparison of the members' settings.
+    config_check: Mutex<ConfigCheck>,
 }
 
 impl Service {
@@ -93,8 +99,19 @@ impl Service {
         let backups = Backups::start(&members, gate.refusals.clone());
         let upkeep = Upkeep::start(&members, Arc::clone(&backups.archivist), watch.clone());
         let stats = Stats::new(&node.config.logging);
-        let service =
-            Arc::new(Self { node, consensus, members, leases, backups, upkeep, watch, logins, gate, stats });
+        let service = Arc::new(Self {
+            node,
+            consensus,
+            members,
+            leases,
+            backups,
+            upkeep,
+            watch,
+            logins,
+            gate,
+            stats,
+            config_check: Mutex::default(),
+        });
         if service.node.awaits_root() {
             service.node.runtime.spawn(first_root::run(Arc::downgrade(&service)));
         }

@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 
 use super::Service;
 use crate::error::Error;
+use crate::members::config_check::{ConfigCheck, Report};
 use crate::members::status::{RaisedAlarm, Status};
 use crate::metrics::resident_bytes;
 use crate::store::apply::with_rules;
@@ -51,6 +52,9 @@ pub struct ClusterStatus {
     pub leader_id: Option<NodeId>,
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
+    /// The comparison of the members that responded.
+    #[serde(flatten)]
+    pub config_check: ConfigCheck,
 }
 
 /// The node that answers, as answers to etcd's clients name it.
@@ -127,6 +131,8 @@ impl Service {
             damage: self.upkeep.integrity.damage(),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
             superseded: self.node.transport.contacts().departed(),
+            settings: self.node.config.shared_settings(),
+            archiver: self.backups.archiver_status(),
             open: self.openings(),
         }
     }
@@ -159,6 +165,7 @@ impl Service {
         let answers =
             |id: NodeId| nodes.iter().zip(&statuses).any(|((node, _), status)| *node == id && status.is_ok());
         let leader_id = self.consensus.readiness.leader().filter(|leader| answers(*leader));
+        let config_check = ConfigCheck::of(statuses.iter().flatten().map(Report::from), leader_id);
         let moving = self.members.pending_move();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
@@ -181,6 +188,11 @@ impl Service {
                 error,
             }
         });
-        Ok(ClusterStatus { cluster_id: self.node.cluster_id(), leader_id, members: members.collect() })
+        Ok(ClusterStatus {
+            cluster_id: self.node.cluster_id(),
+            leader_id,
+            members: members.collect(),
+            config_check,
+        })
     }
 }

@@ -91,9 +91,9 @@ export class Cluster {
     return this.ids.map((id) => this.addr(id)).join(',');
   }
 
-  #serve(id) {
+  #serve(id, flags = this.#flags) {
     const log = openSync(join(this.folder, `${id}.log`), 'a');
-    const args = ['serve', '--id', id, '--data-dir', join(this.folder, `${id}`), '--http-addr', this.addr(id), ...this.#flags];
+    const args = ['serve', '--id', id, '--data-dir', join(this.folder, `${id}`), '--http-addr', this.addr(id), ...flags];
     if (this.authority) {
       args.push('--peer-addr', this.addr(this.#size + id), '--cluster-secret-file', join(this.folder, 'secret'),
         '--cert-file', join(this.folder, `kv${id}.crt`), '--key-file', join(this.folder, `kv${id}.key`));
@@ -120,8 +120,9 @@ export class Cluster {
     await over;
   }
 
-  async restart(id) {
-    this.#serve(id);
+  // restart starts a killed node again, with other flags if they are given.
+  async restart(id, flags) {
+    this.#serve(id, flags);
     await this.#answers([id], '/ready');
   }
 

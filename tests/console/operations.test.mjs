@@ -6,7 +6,7 @@ import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, test } from 'node:test';
 
-import { allowWriting, closeBrowser, press, sees, textOf, visit } from './browser.mjs';
+import { allowWriting, closeBrowser, go, press, sees, textOf, visit } from './browser.mjs';
 import { BINARY, Cluster, WORK, until } from './cluster.mjs';
 import * as sample from './sample.mjs';
 
@@ -41,7 +41,7 @@ test('the command that the console shows restores the moment that was picked', (
   });
   await page.emulateTimezone('Asia/Kolkata');
   await page.reload();
-  await sees(page, 'can be restored', `${archive} is`, 'No test restore yet');
+  await sees(page, 'can be restored', `${archive} is`, /No test restore yet|The test restore of .* succeeded/);
   const to = await page.$eval('.plot .area', (area) => Number(/H([\d.]+)/.exec(area.getAttribute('d'))[1]));
   assert.ok(to > 500, `that time can be restored, too: ${to} of 600`);
   const [command] = await page.$$eval('.code pre', (all) => all.map(({ innerText }) => innerText));
@@ -78,4 +78,21 @@ test('load tells how many calls went to which keys, through whichever node', asy
     await sees(page, 'Key prefix');
     await until('the tree has these keys', () => page.$eval('[type=search]', ({ value }) => value === 'load/b/'));
   });
+});
+
+test('a leader without backup_to is named on both screens, at that node and at the others', async () => {
+  await cluster.kill(3);
+  await cluster.restart(3, ['--console', 'full']);
+  await until('node 3 leads', async () => (await cluster.call('POST', '/v1/leader/transfer', { to: 3 })).data?.leader_id === 3);
+  const findings = [
+    'Continuous backup has stopped: node 3 is the leader and has no backup_to',
+    `backup_to differs between nodes: ${archive} on nodes 1, 2; unset on node 3`,
+  ];
+  for (const node of [1, 3]) {
+    await visit(cluster, '', async (page) => {
+      await sees(page, 'needs attention', ...findings);
+      await go(page, '#/backups');
+      await sees(page, 'The backup needs attention', ...findings);
+    }, { node });
+  }
 });

@@ -453,6 +453,43 @@ tests:
                 `kvorum backup status` says why, and what to do.
               runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackuplate
 
+  - name: a node joins without backup_to and later leads, while a rolling change of the quota passes
+    interval: 1m
+    input_series:
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="backup_to", values="/b on nodes 1, 2; unset on node 4"}'
+        values: '1x30'
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n4", setting="backup_to", values="/b on nodes 1, 2; unset on node 4"}'
+        values: '1x30'
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="quota_bytes", values="0 on nodes 1, 2; 1GiB on node 4"}'
+        values: '_x8 1x5 stale'
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="auth_token"}'
+        values: '0x30'
+      - series: 'kvorum_backup_stopped{job="kvorum", instance="n4"}'
+        values: '0x15 1x15'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: KvorumConfigMismatch }
+      - eval_time: 12m
+        alertname: KvorumConfigMismatch
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum, setting: backup_to, values: '/b on nodes 1, 2; unset on node 4' }
+            exp_annotations:
+              summary: The nodes of kvorum differ in backup_to.
+              description: >-
+                backup_to is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
+                restart the changed nodes one at a time. `kvorum status` says what is at risk.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconfigmismatch
+      - { eval_time: 17m, alertname: KvorumBackupStopped }
+      - eval_time: 20m
+        alertname: KvorumBackupStopped
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvorum }
+            exp_annotations:
+              summary: Continuous backup of kvorum has stopped.
+              description: >-
+                The leader has no backup_to or cannot write to the archive, so new writes are not backed
+                up. `kvorum backup status` names the node and the cause.
+              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupstopped
+
   - name: a copy of a data folder archives beside its cluster, and all is well elsewhere
     interval: 1m
     input_series:

@@ -9,6 +9,7 @@ use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, KeyType, Salt};
 
 use crate::position::Stored;
+use crate::segment::hex;
 
 /// The bytes of a key.
 const KEY_BYTES: usize = 32;
@@ -17,6 +18,8 @@ const MOST_FILE_BYTES: u64 = 1 << 10;
 /// The uses of the key, which give different bytes.
 const TO_SEAL: &[u8] = b"kvorum archive: seal";
 const TO_PROVE: &[u8] = b"kvorum archive: prove";
+/// The salt of fingerprints. Objects have random salts.
+const FINGERPRINT_SALT: &[u8] = b"kvorum archive: fingerprint";
 
 /// The bytes by which a key is told from another one.
 pub(crate) const PROOF_BYTES: usize = 16;
@@ -71,6 +74,12 @@ impl Key {
     #[must_use]
     pub fn unsealed_until(self, time_ms: Option<u64>) -> Self {
         Self { unsealed_until_ms: time_ms, ..self }
+    }
+
+    /// Returns 16 hexadecimal digits that identify the key and reveal nothing about it.
+    pub fn fingerprint(&self) -> String {
+        let (_, proof) = self.derive(FINGERPRINT_SALT);
+        hex(proof.split_at(8).0)
     }
 
     /// Whether the object with this name may be without a seal.

@@ -68,6 +68,11 @@ impl Objects {
         &self.location
     }
 
+    /// Returns the canonical path of the directory; `None` for a bucket.
+    pub(crate) fn directory(&self) -> Option<&std::path::Path> {
+        self.folder.as_deref()
+    }
+
     /// Whether they are files in a folder.
     pub(crate) fn is_folder(&self) -> bool {
         self.folder.is_some()

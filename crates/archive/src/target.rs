@@ -43,6 +43,38 @@ impl Target {
         }
     }
 
+    /// Returns the canonical spelling of a location: `s3://BUCKET/PREFIX`, or an absolute path. It does not
+    /// access the location, so symbolic links stay unresolved.
+    ///
+    /// # Errors
+    /// `Location` when the text names neither a bucket nor a directory.
+    pub fn normalize(location: &str) -> Result<String, ArchiveError> {
+        let refused = |reason| ArchiveError::Location { location: Self::redact(location), reason };
+        match Location::parse(location).map_err(refused)? {
+            Location::Bucket(bucket, prefix) => {
+                Ok(format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned())
+            }
+            Location::Folder(path) => {
+                let path = std::path::absolute(path).map_err(|error| refused(error.to_string()))?;
+                Ok(path.components().collect::<PathBuf>().to_string_lossy().into_owned())
+            }
+        }
+    }
+
+    /// Replaces the user information and the query of a URL with `***`. Other tools take credentials there,
+    /// so operators may write them, and they must not reach logs or clients.
+    pub fn redact(location: &str) -> String {
+        let Some((scheme, rest)) = location.split_once("://") else { return location.to_owned() };
+        let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, _)| (rest, "?***"));
+        // A secret key may contain slashes, so the user information can extend beyond the first one.
+        let has_user = rest.split('/').next().is_some_and(|host| host.contains([':', '@']));
+        match rest.rsplit_once('@') {
+            Some((_, place)) if has_user => format!("{scheme}://***@{place}{query}"),
+            None if has_user && !query.is_empty() => format!("{scheme}://***"),
+            Some(_) | None => format!("{scheme}://{rest}{query}"),
+        }
+    }
+
     /// Opens `s3://BUCKET/PREFIX` or a folder, as a path or `file:///PATH`. A folder that is missing is made,
     /// for its owner alone. A bucket is not asked for anything yet.
     ///
@@ -53,15 +85,16 @@ impl Target {
     /// # Errors
     /// `Location` when the text names neither, or the place can't be used.
     pub fn open(location: &str, key: Option<Key>) -> Result<Self, ArchiveError> {
-        let refused = |reason| ArchiveError::Location { location: location.to_owned(), reason };
+        let shown = Self::redact(location);
+        let refused = |reason| ArchiveError::Location { location: shown.clone(), reason };
         let objects = match Location::parse(location).map_err(refused)? {
             Location::Bucket(bucket, prefix) => {
                 let store = s3::open(AmazonS3Builder::from_env(), bucket).map_err(refused)?;
-                Objects::new(Box::new(store), prefix, location, None, key)
+                Objects::new(Box::new(store), prefix, &shown, None, key)
             }
             Location::Folder(path) => {
                 let (store, path) = folder::open(&path).map_err(refused)?;
-                Objects::new(Box::new(store), ObjectPath::default(), location, Some(path), key)
+                Objects::new(Box::new(store), ObjectPath::default(), &shown, Some(path), key)
             }
         };
         Ok(Self::new(objects))
@@ -71,9 +104,14 @@ impl Target {
         Self { objects: Arc::new(objects) }
     }
 
-    /// The text by which it was opened.
+    /// The text by which it was opened, [redacted](Self::redact).
     pub fn location(&self) -> &str {
         self.objects.location()
+    }
+
+    /// Returns the directory with symbolic links resolved; `None` for a bucket.
+    pub fn directory(&self) -> Option<&Path> {
+        self.objects.directory()
     }
 
     /// Writes an object, reads it and a part of it, and removes it.
@@ -142,7 +180,15 @@ impl<'a> Location<'a> {
     fn parse(text: &'a str) -> Result<Self, String> {
         if let Some(place) = text.strip_prefix("s3://") {
             let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-            let prefix = ObjectPath::parse(prefix).map_err(|error| error.to_string())?;
+            if bucket.contains([':', '@']) {
+                return Err(
+                    "write s3://BUCKET/PREFIX; credentials and the endpoint belong in the AWS_ variables"
+                        .to_owned(),
+                );
+            }
+            // The library's error quotes the prefix, which may hold credentials.
+            let invalid = "the prefix has an empty segment, `.`, `..` or a control character";
+            let prefix = ObjectPath::parse(prefix).map_err(|_| invalid.to_owned())?;
             return Ok(Self::Bucket(bucket, prefix));
         }
         if text.starts_with("file:") {
@@ -156,5 +202,28 @@ impl<'a> Location<'a> {
             return Err("name a folder, or a bucket as s3://BUCKET/PREFIX".to_owned());
         }
         Ok(Self::Folder(Path::new(text).to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_in_location_are_redacted() {
+        for (location, shown) in [
+            ("s3://id:hunter2@b/p", "s3://***@b/p"),
+            ("s3://id:x/hunter2@b", "s3://***@b"),
+            ("s3://id:hunter2?x@b", "s3://***"),
+            ("s3://b/p?secret-access-key=x//hunter2", "s3://b/p?***"),
+            ("https://id:hunter2@host/b", "https://***@host/b"),
+        ] {
+            assert_eq!(Target::redact(location), shown);
+            let error = Target::open(location, None).unwrap_err().to_string();
+            assert!(error.contains(shown) && !error.contains("hunter2"), "{error}");
+        }
+        for plain in ["s3://b/team@prod", "/mnt/a@b?c", "file:///mnt/a@b"] {
+            assert_eq!(Target::redact(plain), plain);
+        }
     }
 }

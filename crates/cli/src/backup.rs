@@ -78,9 +78,10 @@ const STATUS_HELP: &str = help!(
 
 Nodes with --backup-to ship all that happens to an archive, and one of them restores it each day
 to prove it. This tells which times can be restored and what came of the last test. The exit code
-is 1 if the archive is more than five minutes late, if the last test failed, or if it was made
-more than two days ago. With --from no node is asked, all clusters in the archive are told, and
-only a failed test or an archive that can't be read counts."
+is 1, at any node, if archiving has stopped, if the nodes' backup settings differ, if the archive
+is more than five minutes late, if the last test failed, or if it was made more than two days ago.
+With --from no node is asked, all clusters in the archive are told, and only a failed test or an
+archive that can't be read counts."
 );
 
 const CONFIRM_HELP: &str = help!(

@@ -5,13 +5,16 @@
 //! something useful is shown in any case.
 
 mod advice;
+mod config_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use kvorum_client::{Alarm, Client, Error, Member, MemberRole, Members, NodeRole, NodeStatus, Opening};
+use kvorum_client::{
+    Alarm, Client, ConfigCheck, Error, Member, MemberRole, Members, NodeRole, NodeStatus, Opening,
+};
 use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
@@ -29,7 +32,8 @@ problem. The leader is marked with *. LAG is how many log entries a node is behi
 leader. Nodes at the same revision must show the same HASH, which is told to users
 who may read all keys. CERTIFICATE is how long a node's certificate is still valid,
 if it has one. The exit code is 5 if no leader is confirmed, and 1 if an alarm is
-raised, data is damaged or another cluster was made of a member."
+raised, data is damaged or another cluster was made of a member. Settings that differ
+between nodes and a stopped backup are reported, and do not change the exit code."
 );
 
 /// Nodes hear of a new leader one after the other. They get this many pauses to agree.
@@ -90,6 +94,8 @@ struct Overview {
     /// The alarms that any of the nodes knows of.
     alarms: BTreeSet<Alarm>,
     nodes: Vec<Node>,
+    #[serde(flatten)]
+    config_check: ConfigCheck,
 }
 
 impl Overview {
@@ -217,7 +223,10 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
             _ => io.line(&line)?,
         }
     }
-    for advice in advice::of(overview, cluster, node) {
+    for advice in advice::of(overview, cluster, node)
+        .into_iter()
+        .chain(config_check::advice(&overview.config_check, cluster))
+    {
         io.line_in(advice.style, &advice.words)?;
         advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
     }
@@ -258,7 +267,13 @@ fn from_members(members: Members) -> Overview {
     let statuses = members.members.iter().filter_map(|member| member.status.as_ref());
     let alarms = statuses.flat_map(|status| status.alarms.iter().cloned()).collect();
     let nodes = members.members.into_iter().map(from_member).collect();
-    Overview { cluster_id: members.cluster_id, leader_id: members.leader_id, alarms, nodes }
+    Overview {
+        cluster_id: members.cluster_id,
+        leader_id: members.leader_id,
+        alarms,
+        nodes,
+        config_check: members.config_check,
+    }
 }
 
 fn from_member(member: Member) -> Node {
@@ -288,7 +303,8 @@ fn from_member(member: Member) -> Node {
 async fn from_endpoints(client: &Client) -> Overview {
     let endpoints: Vec<_> = client.endpoints().map(str::to_owned).collect();
     let (alarms, nodes) = (BTreeSet::new(), Vec::new());
-    let mut overview = Overview { cluster_id: None, leader_id: None, alarms, nodes };
+    let mut overview =
+        Overview { cluster_id: None, leader_id: None, alarms, nodes, config_check: ConfigCheck::default() };
     let answers = endpoints.iter().map(|endpoint| async { client.only(endpoint)?.status().await });
     for (addr, answer) in endpoints.iter().zip(join_all(answers).await) {
         let node = match answer {

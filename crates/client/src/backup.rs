@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::call::{Call, Stream};
 use crate::credentials::Field;
 use crate::error::root_cause;
-use crate::{Client, Consistency, Error};
+use crate::{Client, Consistency, Error, Mismatch};
 
 /// How long a node may send nothing. Its disk may be busy, but not for that long.
 const LONGEST_SILENCE: Duration = Duration::from_secs(60);
@@ -45,6 +45,12 @@ pub struct ArchiveStatus {
     /// The trouble with the archive that lasts until somebody fixes it, and how to.
     #[serde(default)]
     pub fault: Option<String>,
+    /// Why the cluster is not archiving now, whichever node is the cause, and what to do.
+    #[serde(default)]
+    pub stopped: Option<String>,
+    /// The cluster-wide settings whose values differ between members.
+    #[serde(default)]
+    pub mismatches: Vec<Mismatch>,
 }
 
 /// Two moments between which each one can be restored.

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::call::{Call, Effect};
 use crate::credentials::Field;
 use crate::item::without_defaults;
-use crate::{Alarm, Client, Error};
+use crate::{Alarm, Client, ConfigCheck, Error};
 
 /// The role of a node at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,6 +178,9 @@ pub struct Members {
     pub leader_id: Option<u64>,
     /// All members.
     pub members: Vec<Member>,
+    /// The comparison of the members that responded.
+    #[serde(flatten)]
+    pub config_check: ConfigCheck,
 }
 
 /// A position in the log.

@@ -187,7 +187,7 @@ impl Archivist {
             let confirmed = line.formers().await?;
             rivals.retain(|rival| confirmed.iter().all(|former| former != rival));
         }
-        let (own, target) = (line.cluster_id(), &self.desk.options.target);
+        let (own, target) = (line.cluster_id(), self.desk.options.redacted_target());
         self.rivals = (!rivals.is_empty()).then(|| {
             format!(
                 "another cluster with the same id is archived here too, as {}: one is a copy of the other's data folder, or an older copy was put back; stop the copy or give it another target, and say which one is right. If it is this cluster: kvorum backup confirm {own} --from {target}",

@@ -9,6 +9,10 @@ use parking_lot::Mutex;
 
 use super::LOOK;
 use crate::deadline::millis;
+use crate::members::status::ArchiverStatus;
+
+/// How long one attempt may run without progress before the archiver counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How far the archive has come; shared by the archivist, which writes it, and all who tell of it.
 /// Nothing in it ever changes on a node without `backup_to`.
@@ -42,6 +46,22 @@ pub(crate) struct ArchiveFigures {
     pub(crate) failures_total: u64,
     /// Bytes of the newest copy of the state in the archive; zero until they are known.
     pub(crate) base_bytes: u64,
+    /// The state that other members are told.
+    pub(super) health: Health,
+}
+
+/// The source of [`ArchiverStatus`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Health {
+    pub(super) resolved_target: Option<String>,
+    /// Why the last attempt archived nothing. Unlike `failure`, it omits problems that let the log through.
+    pub(super) error: Option<String>,
+    /// When the running attempt began or last made progress; `None` between attempts.
+    pub(super) busy_since: Option<Instant>,
+    /// When the cluster's archive was first seen.
+    found: Option<Instant>,
+    /// When the last look found no archive; `None` once one is seen.
+    pub(super) missing: Option<Instant>,
 }
 
 impl ArchiveFigures {
@@ -49,6 +69,25 @@ impl ArchiveFigures {
     pub(super) fn reach(&mut self, end: Position) {
         if self.archived.replace(end) != Some(end) {
             self.moved = Some(Instant::now());
+            self.health.busy_since = self.health.busy_since.and(self.moved);
+        }
+        self.health.found.get_or_insert_with(Instant::now);
+        self.health.missing = None;
+    }
+
+    /// Returns the archiver's state at `now_ms` of Unix time.
+    pub(crate) fn status(&self, now_ms: u64) -> ArchiverStatus {
+        let Health { resolved_target, error, busy_since, found, missing } = self.health.clone();
+        let stalled = busy_since.map(|since| since.elapsed()).filter(|time| *time > STALL_TIMEOUT);
+        let stalled = stalled.map(|time| format!("no progress for {} s; check the target", time.as_secs()));
+        let age = |since: Instant| millis(since.elapsed());
+        ArchiverStatus {
+            resolved_target,
+            error: error.or(stalled),
+            fault: self.fault.clone(),
+            lag_ms: (self.last_shipped_ms > 0).then(|| self.lag_ms(self.last_shipped_ms, now_ms)),
+            found_ms_ago: found.map(age),
+            missing_ms_ago: missing.map(age),
         }
     }
 
@@ -91,5 +130,14 @@ mod tests {
         figures.reach(at(2));
         assert_eq!(figures.lag_ms(ahead_ms, now_ms), 0);
         assert_eq!(figures.lag_ms(now_ms - 7, now_ms), 7);
+    }
+
+    #[test]
+    fn attempt_without_progress_is_reported_as_error() {
+        let mut figures = ArchiveFigures::default();
+        figures.health.busy_since = Instant::now().checked_sub(2 * STALL_TIMEOUT);
+        assert!(figures.status(0).error.unwrap().starts_with("no progress for"));
+        figures.reach(Position { index: 1, revision: 1, time_ms: 1 });
+        assert_eq!(figures.status(0).error, None);
     }
 }

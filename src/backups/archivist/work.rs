@@ -24,6 +24,8 @@ const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::fr
 
 /// Starts the archivist on a thread of its own, which ends with Raft.
 pub(crate) fn start(desk: Desk) {
+    // If the thread does not start, or hangs while it opens the target, the archiver is reported as stalled.
+    desk.progress.update(|figures| figures.health.busy_since = Some(Instant::now()));
     let (view, archivist) = (desk.view.clone(), Archivist::new(desk));
     let spawned =
         thread::Builder::new().name("kvorum-archive".to_owned()).spawn(move || work(archivist, view));
@@ -57,6 +59,8 @@ fn work(archivist: Archivist, mut view: watch::Receiver<View>) {
 impl Archivist {
     async fn run(mut self) {
         let target = self.open().await;
+        let resolved = target.directory().map(|path| path.to_string_lossy().into_owned());
+        self.desk.progress.update(|figures| figures.health.resolved_target = resolved);
         // Of no cluster: it is the target's own folder that is looked at.
         self.find_home(&target.archive("")).await;
         let mut pause = self.desk.options.interval;
@@ -73,7 +77,9 @@ impl Archivist {
             // Only a leader backs off: the next one is not to begin late.
             pause = if has_failed && is_leader { pause * 2 } else { self.desk.options.interval };
             pause = pause.min(LONGEST_PAUSE.max(self.desk.options.interval));
+            self.desk.progress.update(|figures| figures.health.busy_since = None);
             tokio::time::sleep(pause).await;
+            self.desk.progress.update(|figures| figures.health.busy_since = Some(Instant::now()));
         }
     }
 
@@ -116,7 +122,8 @@ impl Archivist {
         self.drop_copy().await;
         // Copies of the state are no concern of this node any more.
         self.copies.failure = None;
-        if self.looked.is_some_and(|at| at.elapsed() < LOOK) {
+        // A failure is reported to all members, so it is retried at each turn.
+        if !self.is_failing && self.looked.is_some_and(|at| at.elapsed() < LOOK) {
             return None;
         }
         self.looked = Some(Instant::now());
@@ -143,6 +150,8 @@ impl Archivist {
                 figures.reach(end);
                 figures.last_shipped_ms = end.time_ms;
             });
+        } else {
+            self.desk.progress.update(|figures| figures.health.missing = self.looked);
         }
         Ok(())
     }
@@ -155,7 +164,7 @@ impl Archivist {
             Ok(()) => None,
             Err(trouble) => Some(trouble.to_string()),
         };
-        let (has_failed, archive) = (failure.is_some(), &self.desk.options.target);
+        let (has_failed, archive) = (failure.is_some(), self.desk.options.redacted_target());
         match &failure {
             Some(error) if !self.is_failing => {
                 tracing::warn!(error, archive, "nothing can be archived now; retrying until it works");
@@ -170,7 +179,13 @@ impl Archivist {
             Some(_) | None => {}
         }
         self.is_failing = has_failed;
-        self.desk.progress.update(|figures| figures.failures_total += u64::from(has_failed));
+        // Without a base backup to continue from, no log is archived either.
+        let lacks_base = matches!(self.chain, Chain::Broken);
+        let error = failure.clone().or_else(|| self.copies.failure.clone().filter(|_| lacks_base));
+        self.desk.progress.update(|figures| {
+            figures.failures_total += u64::from(has_failed);
+            figures.health.error = error;
+        });
         self.show(failure);
         has_failed
     }

@@ -7,8 +7,11 @@ use crate::access::Request;
 use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
 use crate::backups::status::BackupStatus;
+use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
+use crate::members::config_check::BACKUP_TO;
+use crate::service::config_monitor::Round;
 
 /// A place for a backup that is to be made.
 pub struct BackupPlace {
@@ -28,13 +31,30 @@ impl Caller {
         Ok(BackupPlace { caller: self.clone(), place })
     }
 
-    /// The state of the archive, as the node that is asked knows it.
+    /// Returns the state of the archive as this node sees it, and whether the cluster is archiving.
     ///
     /// # Errors
     /// When that is not allowed. A target that can't be reached is part of the answer.
     pub async fn backup_status(&self) -> Result<BackupStatus, Error> {
-        self.ask(Request::Look).await?;
-        Ok(self.service.backups.backup_status(self.patience()).await)
+        let author = self.ask(Request::Look).await?;
+        let service = &self.service;
+        let checking = async {
+            let _place = self.enter(CallKind::Administration, &author)?;
+            let round = service.check_config().await;
+            // One slow response from the leader must not be reported as an outage.
+            Ok::<_, Error>(if round.leader.is_some() { round } else { service.check_config().await })
+        };
+        let (mut status, round) = tokio::join!(service.backups.backup_status(self.patience()), checking);
+        let Round { check, leader, .. } = round?;
+        let is_wanted = status.target.is_some() || check.mismatches.iter().any(|it| it.setting == BACKUP_TO);
+        let no_leader = (is_wanted && leader.is_none()).then(|| {
+            let id = service.node.id();
+            format!("only the leader archives, and node {id} cannot reach one; see `kvorum status`")
+        });
+        let fault = check.backup_faults.first().map(|it| format!("node {}: {}", it.node_id, it.message));
+        status.fault = status.fault.or(fault);
+        (status.stopped, status.mismatches) = (check.backup_stopped.or(no_leader), check.mismatches);
+        Ok(status)
     }
 
     /// Takes a place for a snapshot of that node's state.

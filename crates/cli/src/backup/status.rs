@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kvorum_archive::{Archive, ArchiveError, Check, Key, Position, Target, Window};
-use kvorum_client::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Error, TestRestore};
+use kvorum_client::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Error, Mismatch, TestRestore};
 use serde_json::json;
 
 use super::{UNUSABLE, end};
@@ -41,6 +41,11 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
     let Some(from) = &args.from else {
         let status = args.client.client()?.archive_status().await.map_err(untold)?;
         tell(std::slice::from_ref(&status), &json!(status), io)?;
+        for other in status.mismatches.iter().filter(|mismatch| !affects_backup(mismatch)) {
+            if !io.is_json() {
+                io.line(&format!("warning: {}", other.message))?;
+            }
+        }
         return end(&troubles(&status, now_ms()), io);
     };
     let found = read(&open(from, args.key_file.as_deref(), args.unsealed_until)?).await?;
@@ -73,6 +78,9 @@ fn tell(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io<'_>) -> R
 /// The same for people.
 fn lines(status: &ArchiveStatus) -> Vec<String> {
     let Some(target) = &status.target else {
+        if status.mismatches.iter().any(affects_backup) {
+            return vec!["this node has no backup_to; ask another node what can be restored".to_owned()];
+        }
         return vec!["there is no archive; start the nodes with --backup-to TARGET to have one".to_owned()];
     };
     let cluster = status.cluster_id.as_deref().unwrap_or("of no id yet");
@@ -120,9 +128,19 @@ fn outcome(check: &TestRestore) -> String {
     format!("{made}, good: {revision}{}, from {}", counted(*keys, "key"), human_size(*bytes))
 }
 
+fn affects_backup(mismatch: &Mismatch) -> bool {
+    mismatch.setting.starts_with("backup_")
+}
+
 /// The reasons for which an archive that is being written is not to be relied on.
 fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
     let mut troubles = Vec::new();
+    if let Some(reason) = &status.stopped {
+        troubles.push(Failure::failed("backup_stopped", format!("continuous backup has stopped: {reason}")));
+    }
+    for Mismatch { message, advice, .. } in status.mismatches.iter().filter(|it| affects_backup(it)) {
+        troubles.push(Failure::failed("config_mismatch", message.as_str()).hint(advice.as_str()));
+    }
     if let Some(fault) = &status.fault {
         troubles.push(Failure::failed("backup_fault", fault.as_str()));
     }
@@ -132,7 +150,7 @@ fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
             None => format!("nothing has been archived for {}", passed(lag)),
         };
         let hint = "the log of the leader says more; `kvorum status` names that node";
-        let hint = status.failure.as_deref().unwrap_or(hint);
+        let hint = status.failure.as_deref().or(status.stopped.as_deref()).unwrap_or(hint);
         troubles.push(Failure::failed("backup_late", message).hint(hint));
     }
     let age = status.last_check.as_ref().map(|check| now_ms.saturating_sub(check.ended_ms));

@@ -297,3 +297,28 @@ async fn on_a_terminal_the_leader_is_green_and_a_dead_node_red() {
         lines[1].starts_with("\x1b[32m1") && lines[2].starts_with('2') && lines[3].starts_with("\x1b[31m3")
     );
 }
+
+#[tokio::test]
+async fn mismatch_and_stopped_backup_are_reported_without_failing() {
+    let mut told = members(Some(1));
+    told["backup_stopped"] = json!("node 1 is the leader and has no backup_to");
+    told["backup_faults"] = json!([{ "node_id": 2, "message": "access denied" }]);
+    told["mismatches"] = json!([{
+        "setting": "backup_to", "values": [{ "value": "/b", "nodes": [2] }, { "value": "unset", "nodes": [1] }],
+        "message": "backup_to differs", "advice": "it matters; make it equal"
+    }]);
+    let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
+    assert_eq!(exit, Exit::Done, "a rolling restart may wait for this command");
+    for line in [
+        "warning: backup_to differs\n  # it matters\n  # make it equal\n",
+        "warning: backup fault on node 2: access denied\n",
+        "continuous backup has stopped: node 1 is the leader and has no backup_to\n  kvorum backup status",
+    ] {
+        assert!(captured.out().contains(line), "{}", captured.out());
+    }
+    let (_, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
+    let shown: Value = serde_json::from_str(captured.out()).unwrap();
+    for field in ["mismatches", "backup_stopped", "backup_faults"] {
+        assert_eq!(shown[field], told[field]);
+    }
+}

@@ -125,6 +125,19 @@ async fn a_cluster_without_an_archive_says_how_to_get_one() {
     assert!(captured.out().contains("--backup-to"), "{}", captured.out());
 }
 
+#[tokio::test]
+async fn mismatch_fails_only_if_it_affects_backups() {
+    for (setting, expected) in [("backup_keep_days", Exit::Failed), ("quota_bytes", Exit::Done)] {
+        let mut status = healthy();
+        let message = format!("{setting} differs");
+        status["mismatches"] =
+            json!([{ "setting": setting, "values": [], "message": message, "advice": "" }]);
+        let (exit, captured) = run(&status, &["backup", "status"]).await;
+        assert_eq!(exit, expected);
+        assert!([captured.out(), captured.err()].concat().contains(&message), "{setting}");
+    }
+}
+
 /// Runs `backup status --from` with a folder.
 async fn read_folder(folder: &Path) -> (Exit, Captured) {
     let mut captured = Captured::default();

@@ -1,0 +1,124 @@
+//! The settings that must be equal on all nodes of a cluster.
+//!
+//! An option belongs here if a difference changes what the cluster does without any error, usually because
+//! the leader's value applies. Options that size or tune one node do not.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{ByteSize, Config, KeptHistory};
+
+/// The value of an option that is not set.
+pub(crate) const UNSET: &str = "unset";
+
+impl Config {
+    /// Returns the cluster-wide settings by option name. Equivalent spellings give equal values, and no
+    /// value holds a secret. Options that have no effect on this node are omitted.
+    pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
+        let mut settings = vec![
+            ("auth_token", token_kind(&self.security.auth_token)),
+            ("auto_compaction_retention", retention(self.storage.kept_history)),
+            ("idempotency_ttl_ms", self.serving.idempotency_ttl.as_millis().to_string()),
+            ("quota_bytes", ByteSize(self.storage.quota_bytes).to_string()),
+        ];
+        match &self.archive {
+            Some(archive) => settings.extend(archive.shared_settings()),
+            None => settings.push(("backup_to", UNSET.to_owned())),
+        }
+        settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+/// Reduces `auth_token` to the kind of token and its signing method. Key paths may differ between nodes.
+fn token_kind(option: &str) -> String {
+    match option.split(',').find(|part| part.starts_with("sign-method=")) {
+        Some(method) if option.starts_with("jwt,") => format!("jwt,{method}"),
+        Some(_) | None => "simple".to_owned(),
+    }
+}
+
+fn retention(kept: Option<KeptHistory>) -> String {
+    match kept {
+        None => "0".to_owned(),
+        Some(KeptHistory::MILD) => UNSET.to_owned(),
+        Some(KeptHistory { time, revisions: 0 }) => duration(time),
+        Some(KeptHistory { revisions, .. }) => format!("{revisions} revisions"),
+    }
+}
+
+/// Formats a duration in the largest unit that divides it.
+fn duration(time: Duration) -> String {
+    // A fraction such as 1.1h is parsed as a float, and may be off by nanoseconds.
+    let millis = (time.as_micros() + 500) / 1_000;
+    let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+    let (unit, factor) =
+        units.into_iter().find(|(_, factor)| millis.is_multiple_of(*factor)).unwrap_or(("ms", 1));
+    format!("{}{unit}", millis / factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Options;
+
+    fn settings(file: &str) -> BTreeMap<String, String> {
+        let options: Options = toml::from_str(&format!("id = 1\ndata_dir = 'none'\n{file}")).unwrap();
+        Config::from_options(&options.or(Options::defaults())).unwrap().shared_settings()
+    }
+
+    #[test]
+    fn equivalent_spellings_give_equal_settings() {
+        for (one, other) in [
+            ("quota_bytes = '1GiB'", "quota_bytes = 1073741824"),
+            ("quota_bytes = 0", ""),
+            ("auto_compaction_retention = 8", "auto_compaction_retention = '7h60m'"),
+            ("auto_compaction_retention = '1.1h'", "auto_compaction_retention = '66m'"),
+            (
+                "auto_compaction_retention = '0h'",
+                "auto_compaction_retention = 0\nauto_compaction_mode = 'revision'",
+            ),
+            ("backup_to = 's3://b/p/'", "backup_to = 's3://b/p'\nbackup_keep_days = 14"),
+            ("backup_to = 'file:///mnt/b/'", "backup_to = '/mnt//./b'"),
+            ("backup_keep_days = 3", ""),
+        ] {
+            assert_eq!(settings(one), settings(other), "{one}");
+        }
+    }
+
+    #[test]
+    fn each_shared_option_changes_its_setting() {
+        for (file, name, value) in [
+            ("", "backup_to", UNSET),
+            ("", "auto_compaction_retention", UNSET),
+            ("quota_bytes = 2147483648", "quota_bytes", "2GiB"),
+            ("idempotency_ttl_ms = 5", "idempotency_ttl_ms", "5"),
+            ("auto_compaction_retention = 24", "auto_compaction_retention", "24h"),
+            ("auto_compaction_retention = 0", "auto_compaction_retention", "0"),
+            (
+                "auto_compaction_retention = 24\nauto_compaction_mode = 'revision'",
+                "auto_compaction_retention",
+                "24 revisions",
+            ),
+            ("backup_to = '/b'", "backup_key_file", UNSET),
+            ("backup_to = '/b'\nbackup_keep_days = 3", "backup_keep_days", "3"),
+            ("backup_to = '/b'\nbackup_interval_seconds = 9", "backup_interval_seconds", "9"),
+            ("backup_to = 's3://id:pass/word@b/p'", "backup_to", "s3://***@b/p"),
+        ] {
+            assert_eq!(settings(file)[name], value, "{file}");
+        }
+        assert_eq!(token_kind("jwt,priv-key=/a,sign-method=RS256,ttl=5m"), "jwt,sign-method=RS256");
+    }
+
+    #[test]
+    fn encryption_keys_are_compared_by_fingerprint() {
+        let dir = tempfile::tempdir().unwrap();
+        let with_key = |name: &str, digits: &str| {
+            let path = dir.path().join(name);
+            std::fs::write(&path, digits.repeat(32)).unwrap();
+            settings(&format!("backup_to = '/b'\nbackup_key_file = '{}'", path.display()))
+        };
+        assert_eq!(with_key("one", "ab"), with_key("other", "AB"));
+        assert_ne!(with_key("one", "ab"), with_key("one", "ac"));
+        assert!(!with_key("one", "ab")["backup_key_file"].contains("abab"));
+    }
+}

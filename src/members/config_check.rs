@@ -1,0 +1,291 @@
+//! Compares the settings that must be equal on all members, and checks that the leader is archiving.
+//!
+//! Each member reports its settings and the state of its archiver in its [`Status`]. Only members that
+//! respond are compared, so a node that is down never causes a finding. Findings are only reported: a
+//! rolling reconfiguration passes through mismatches, and must not stop any node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::status::{ArchiverStatus, Status};
+use crate::NodeId;
+use crate::config::UNSET;
+
+/// The setting that names the archive's target.
+pub(crate) const BACKUP_TO: &str = "backup_to";
+/// How long a new archive may stay invisible to other nodes. NFS clients cache directories for a minute.
+const VISIBILITY_DELAY_MS: u64 = 90_000;
+/// The lag beyond which an archive is late.
+const MAX_LAG_MS: u64 = 300_000;
+
+/// The result of comparing the members that responded.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ConfigCheck {
+    /// The cluster-wide settings whose values differ between members.
+    pub mismatches: Vec<Mismatch>,
+    /// Why the leader is not archiving; null if it is, if no member has `backup_to`, or without a leader.
+    pub backup_stopped: Option<String>,
+    /// The members that cannot use the archive. Archiving may stop when one of them becomes the leader.
+    pub backup_faults: Vec<BackupFault>,
+}
+
+/// A setting that must be equal on all members, and is not.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Mismatch {
+    /// The option's name in the configuration file.
+    #[schema(example = "backup_to")]
+    pub setting: String,
+    /// Its distinct values, the most common one first.
+    pub values: Vec<SettingValue>,
+    /// The setting, its values and their nodes as one sentence.
+    pub message: String,
+    /// The consequence, and what to do.
+    pub advice: String,
+}
+
+/// One value of a setting, and the members that have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SettingValue {
+    /// The value in canonical form, or `unset`. A key is shown as a fingerprint, and credentials as `***`.
+    pub value: String,
+    /// The ids of the members.
+    pub nodes: Vec<u64>,
+}
+
+/// A member that cannot use the archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupFault {
+    /// The member.
+    pub node_id: u64,
+    /// The cause, and what to do.
+    pub message: String,
+}
+
+/// The part of a member's [`Status`] that is compared.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Report<'a> {
+    id: NodeId,
+    settings: &'a BTreeMap<String, String>,
+    archiver: Option<&'a ArchiverStatus>,
+}
+
+impl<'a> From<&'a Status> for Report<'a> {
+    fn from(status: &'a Status) -> Self {
+        Self { id: status.node_id, settings: &status.settings, archiver: status.archiver.as_ref() }
+    }
+}
+
+impl<'a> Report<'a> {
+    fn value(self, setting: &str) -> Option<&'a str> {
+        self.settings.get(setting).map(String::as_str)
+    }
+
+    fn resolved_target(self) -> Option<&'a str> {
+        self.archiver?.resolved_target.as_deref()
+    }
+
+    /// Returns whether both nodes name the same target, directly or through symbolic links.
+    fn shares_target(self, other: Self) -> bool {
+        self.value(BACKUP_TO) == other.value(BACKUP_TO)
+            || self.resolved_target().is_some_and(|path| other.resolved_target() == Some(path))
+    }
+}
+
+impl ConfigCheck {
+    /// Compares the `reports` of the members that responded, in the order of their ids.
+    pub(crate) fn of<'a>(reports: impl Iterator<Item = Report<'a>>, leader: Option<NodeId>) -> Self {
+        let reports: Vec<_> = reports.collect();
+        let leader = reports.iter().copied().find(|report| Some(report.id) == leader);
+        let settings: BTreeSet<_> = reports.iter().flat_map(|report| report.settings.keys()).collect();
+        let mut backup_faults: Vec<BackupFault> = Vec::new();
+        for report in &reports {
+            let fault = backup_fault(*report, leader);
+            // All members report a second cluster in the archive in the same words.
+            let fault = fault.filter(|message| backup_faults.iter().all(|known| known.message != *message));
+            backup_faults.extend(fault.map(|message| BackupFault { node_id: report.id, message }));
+        }
+        Self {
+            mismatches: settings.into_iter().filter_map(|setting| mismatch(setting, &reports)).collect(),
+            backup_stopped: leader.and_then(|leader| backup_stopped(leader, &reports)),
+            backup_faults,
+        }
+    }
+}
+
+/// Compares one setting. Members that omit it are skipped: it has no effect there, or their release is older.
+fn mismatch(setting: &str, reports: &[Report<'_>]) -> Option<Mismatch> {
+    let mut groups: Vec<(&str, Vec<Report<'_>>)> = Vec::new();
+    for (report, value) in reports.iter().filter_map(|report| Some((*report, report.value(setting)?))) {
+        let is_alias = |other: &Report<'_>| setting == BACKUP_TO && report.shares_target(*other);
+        match groups.iter_mut().find(|(known, members)| *known == value || members.iter().any(is_alias)) {
+            Some((_, members)) => members.push(report),
+            None => groups.push((value, vec![report])),
+        }
+    }
+    if groups.len() < 2 {
+        return None;
+    }
+    groups.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
+    let values = groups.into_iter().map(|(value, members)| SettingValue {
+        value: value.to_owned(),
+        nodes: members.iter().map(|member| member.id).collect(),
+    });
+    let values: Vec<_> = values.collect();
+    Some(Mismatch {
+        setting: setting.to_owned(),
+        message: format!("{setting} differs between nodes: {}", describe(&values)),
+        advice: format!(
+            "{}; set the same {setting} on all nodes, and restart the changed nodes one at a time",
+            consequence(setting)
+        ),
+        values,
+    })
+}
+
+/// Formats values with their nodes: `8h on nodes 1, 2; unset on node 4`.
+pub(crate) fn describe(values: &[SettingValue]) -> String {
+    let parts = values.iter().map(|SettingValue { value, nodes }| {
+        let ids: Vec<_> = nodes.iter().map(u64::to_string).collect();
+        format!("{value} on {} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
+    });
+    parts.collect::<Vec<_>>().join("; ")
+}
+
+fn consequence(setting: &str) -> &'static str {
+    match setting {
+        BACKUP_TO => "only the leader archives, so an election can stop or redirect continuous backup",
+        "backup_key_file" => "a leader cannot continue an archive that is encrypted with another key",
+        "backup_keep_days" => "a leader with a shorter retention deletes older backups",
+        "auto_compaction_retention" => "a leader with a shorter retention compacts older history",
+        "quota_bytes" => "the smallest quota stops writes for the whole cluster",
+        "auth_token" | "idempotency_ttl_ms" => "clients see different behavior on different nodes",
+        _ => "the leader's value applies",
+    }
+}
+
+fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> {
+    let is_wanted = reports.iter().any(|report| report.value(BACKUP_TO).is_some_and(|value| value != UNSET));
+    if is_wanted && leader.value(BACKUP_TO) == Some(UNSET) {
+        return Some(format!(
+            "node {} is the leader and has no backup_to; set it there and restart the node, or move the \
+             leadership with `kvorum leader transfer ID`",
+            leader.id
+        ));
+    }
+    let error = leader.archiver?.error.as_ref()?;
+    Some(format!("node {} is the leader and cannot archive: {error}", leader.id))
+}
+
+/// Returns the member's own fault, or else checks that it sees what the leader writes. Equal paths do not
+/// prove that: a node whose share is not mounted creates a local directory.
+fn backup_fault(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String> {
+    let archiver = member.archiver?;
+    if archiver.fault.is_some() {
+        return archiver.fault.clone();
+    }
+    let leader = leader.filter(|leader| leader.id != member.id)?;
+    // An outage of the target is reported once, for the leader.
+    let writer = leader.archiver.filter(|writer| writer.error.is_none())?;
+    if archiver.error.is_some() || !leader.shares_target(member) {
+        return archiver.error.clone();
+    }
+    let ages = writer.found_ms_ago.zip(archiver.missing_ms_ago);
+    let is_missing = ages.is_some_and(|(found, missing)| found.saturating_sub(missing) > VISIBILITY_DELAY_MS);
+    let lags = archiver.lag_ms.zip(writer.lag_ms);
+    let is_stale = lags.is_some_and(|(own, leaders)| own.saturating_sub(leaders) > MAX_LAG_MS);
+    (is_missing || is_stale).then(|| {
+        format!(
+            "what the leader archives in {} is not visible on node {}; check that nodes {} and {} mount the \
+             same share or use the same S3 endpoint",
+            member.value(BACKUP_TO).unwrap_or_default(),
+            member.id,
+            member.id,
+            leader.id,
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Member = (BTreeMap<String, String>, Option<ArchiverStatus>);
+
+    fn member(target: &str, archiver: ArchiverStatus) -> Member {
+        ([(BACKUP_TO.to_owned(), target.to_owned())].into(), (target != UNSET).then_some(archiver))
+    }
+
+    fn healthy(target: &str) -> Member {
+        member(target, ArchiverStatus::default())
+    }
+
+    fn check(members: &[Member], leader: NodeId) -> ConfigCheck {
+        let reports = (1..).zip(members);
+        let reports =
+            reports.map(|(id, (settings, archiver))| Report { id, settings, archiver: archiver.as_ref() });
+        ConfigCheck::of(reports, Some(leader))
+    }
+
+    #[test]
+    fn mismatch_is_reported_at_once_and_backup_stops_when_that_node_leads() {
+        let members = [healthy(UNSET), healthy("/b"), healthy("/b")];
+        let found = check(&members, 2);
+        assert_eq!(
+            found.mismatches[0].message,
+            "backup_to differs between nodes: /b on nodes 2, 3; unset on node 1"
+        );
+        assert_eq!((found.mismatches.len(), found.backup_stopped), (1, None));
+        assert!(
+            check(&members, 1)
+                .backup_stopped
+                .unwrap()
+                .starts_with("node 1 is the leader and has no backup_to")
+        );
+        assert_eq!(check(&[healthy(UNSET), healthy(UNSET)], 1), ConfigCheck::default());
+    }
+
+    #[test]
+    fn member_of_older_release_is_not_compared() {
+        let members = [(BTreeMap::new(), None), healthy("/b")];
+        assert_eq!(check(&members, 1), ConfigCheck::default());
+    }
+
+    #[test]
+    fn symbolic_link_to_same_directory_is_no_mismatch() {
+        let resolved = |target, path: &str| {
+            member(target, ArchiverStatus { resolved_target: Some(path.to_owned()), ..Default::default() })
+        };
+        let members = [resolved("/link", "/b"), resolved("/b", "/b"), resolved("/link", "/other-mount")];
+        assert_eq!(check(&members, 1), ConfigCheck::default());
+        assert_eq!(check(&[resolved("/a", "/a"), resolved("/b", "/b")], 1).mismatches.len(), 1);
+    }
+
+    #[test]
+    fn archiver_error_stops_backup_only_on_leader() {
+        let error = Some("access denied".to_owned());
+        let failing = member("/b", ArchiverStatus { error, ..Default::default() });
+        let members = [healthy("/b"), failing];
+        let found = check(&members, 1);
+        assert_eq!((found.backup_stopped, found.backup_faults[0].node_id), (None, 2));
+        let stopped = check(&members, 2).backup_stopped.unwrap();
+        assert_eq!(stopped, "node 2 is the leader and cannot archive: access denied");
+        let [_, failing] = members;
+        assert_eq!(check(&[failing.clone(), failing], 1).backup_faults, [], "the target is down for all");
+    }
+
+    #[test]
+    fn follower_that_does_not_see_leaders_archive_is_a_fault() {
+        let faults = |found_ms_ago, missing_ms_ago, lag_ms| {
+            let leader = ArchiverStatus { found_ms_ago, lag_ms: Some(1_000), ..Default::default() };
+            let follower = ArchiverStatus { lag_ms, missing_ms_ago, ..Default::default() };
+            check(&[member("/b", leader), member("/b", follower)], 1).backup_faults.len()
+        };
+        assert_eq!(faults(Some(600_000), Some(1_000), None), 1, "its directory is empty");
+        assert_eq!(faults(Some(600_000), None, Some(400_000)), 1, "its directory gets nothing new");
+        assert_eq!(faults(Some(50_000), Some(55_000), None), 0, "it looked before the archive began");
+        assert_eq!(faults(Some(600_000), None, Some(180_000)), 0, "it looks once a minute");
+    }
+}

@@ -1,0 +1,240 @@
+//! Runs the [`ConfigCheck`] periodically, for the log and the metrics.
+//!
+//! Every node checks by itself, because the misconfigured node may be the leader. The status APIs do not
+//! use the stored result: they query the members for each request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+
+use super::Service;
+use crate::NodeId;
+use crate::config::UNSET;
+use crate::consensus::view::View;
+use crate::members::config_check::{BACKUP_TO, ConfigCheck, Report, SettingValue, describe};
+use crate::metrics::Figures;
+
+/// The time between two checks while the membership and the leader stay the same.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The delay before each check, which limits their rate during elections.
+const DELAY: Duration = Duration::from_millis(500);
+
+/// The outcome of querying all members once.
+pub(super) struct Round {
+    pub(super) check: ConfigCheck,
+    /// The leader, if it is confirmed and has responded.
+    pub(super) leader: Option<NodeId>,
+    /// The members that did not respond.
+    unreachable: BTreeSet<NodeId>,
+}
+
+impl Service {
+    /// Starts comparing the members' settings in the background, until Raft stops.
+    pub fn monitor_config(self: &Arc<Self>) {
+        self.node.runtime.spawn(run(Arc::downgrade(self), self.consensus.view.clone()));
+    }
+
+    /// Queries all members and compares their settings.
+    pub(super) async fn check_config(&self) -> Round {
+        let membership = self.consensus.view().membership;
+        let members = membership.nodes().filter(|_| self.node.is_member());
+        let requests = members.map(|(id, member)| async move {
+            if *id == self.node.id() {
+                return Ok(self.status());
+            }
+            self.members.status_of(*id, &member.addr).await.map_err(|_| *id)
+        });
+        let responses = join_all(requests).await;
+        let unreachable: BTreeSet<_> = responses.iter().filter_map(|it| it.as_ref().err().copied()).collect();
+        let leader = self.consensus.readiness.leader().filter(|leader| !unreachable.contains(leader));
+        let check = ConfigCheck::of(responses.iter().flatten().map(Report::from), leader);
+        Round { check, leader, unreachable }
+    }
+
+    /// Adds the result of the last check to the metrics. Unless `shows_target`, labels omit the archive's
+    /// location and the fingerprint of its key.
+    pub(super) fn config_figures(&self, out: &mut Figures, shows_target: bool) {
+        let check = self.config_check.lock().clone();
+        let mut series: BTreeMap<_, _> =
+            self.node.config.shared_settings().into_keys().map(|setting| (setting, String::new())).collect();
+        for mut mismatch in check.mismatches {
+            if !shows_target && [BACKUP_TO, "backup_key_file"].contains(&mismatch.setting.as_str()) {
+                for SettingValue { value, .. } in mismatch.values.iter_mut().filter(|it| it.value != UNSET) {
+                    "(hidden)".clone_into(value);
+                }
+            }
+            series.insert(mismatch.setting, describe(&mismatch.values));
+        }
+        let series = series.into_iter().map(|(setting, values)| {
+            let differs = u64::from(!values.is_empty());
+            (vec![("setting", setting), ("values", values)], differs)
+        });
+        out.gauges(
+            "config_mismatch",
+            "Whether a cluster-wide setting differs between members (0 or 1)",
+            series,
+        );
+        let is_stopped = u64::from(check.backup_stopped.is_some());
+        out.gauge("backup_stopped", "Whether the leader should be archiving and is not (0 or 1)", is_stopped);
+        self.backups.backup_figures(out, !check.backup_faults.is_empty());
+    }
+}
+
+async fn run(service: Weak<Service>, mut view: watch::Receiver<View>) {
+    let mut logged = Logged::default();
+    loop {
+        tokio::time::sleep(DELAY).await;
+        let Some(service) = service.upgrade() else { return };
+        let round = service.check_config().await;
+        logged.update(&round).iter().for_each(Event::log);
+        *service.config_check.lock() = round.check;
+        drop(service);
+        if matches!(tokio::time::timeout(INTERVAL, view.changed()).await, Ok(Err(_))) {
+            return;
+        }
+    }
+}
+
+/// A finding that has appeared or is resolved.
+#[derive(Debug, PartialEq, Eq)]
+enum Event<'a> {
+    Mismatch { setting: &'a str, values: String, advice: &'a str },
+    MismatchResolved { setting: String },
+    Stopped { reason: &'a str },
+    Resumed,
+    Fault { node: NodeId, reason: &'a str },
+    FaultResolved { node: NodeId },
+}
+
+impl Event<'_> {
+    fn log(&self) {
+        match self {
+            Self::Mismatch { setting, values, advice } => {
+                tracing::warn!(setting, values, advice, "configuration mismatch between nodes");
+            }
+            Self::MismatchResolved { setting } => tracing::info!(setting, "configuration mismatch resolved"),
+            Self::Stopped { reason } => tracing::warn!(reason, "continuous backup has stopped"),
+            Self::Resumed => tracing::info!("continuous backup is no longer stopped"),
+            Self::Fault { node, reason } => tracing::warn!(node, reason, "backup fault on a member"),
+            Self::FaultResolved { node } => tracing::info!(node, "backup fault resolved"),
+        }
+    }
+}
+
+/// The findings that are logged and not resolved yet.
+///
+/// A finding is not resolved while a member that it involves is unreachable. So a member that keeps going
+/// down and coming back causes no further log lines.
+#[derive(Default)]
+struct Logged {
+    /// For each setting, the last logged value of each member.
+    mismatches: BTreeMap<String, BTreeMap<NodeId, String>>,
+    /// The leader that is not archiving.
+    stopped: Option<NodeId>,
+    faults: BTreeSet<NodeId>,
+}
+
+impl Logged {
+    /// Records a round, and returns what has changed.
+    fn update<'a>(&mut self, Round { check, leader, unreachable }: &'a Round) -> Vec<Event<'a>> {
+        let mut events = Vec::new();
+        for mismatch in &check.mismatches {
+            let known = self.mismatches.entry(mismatch.setting.clone()).or_default();
+            let mut is_new = false;
+            for SettingValue { value, nodes } in &mismatch.values {
+                for node in nodes {
+                    is_new |= known.insert(*node, value.clone()).as_ref() != Some(value);
+                }
+            }
+            if is_new {
+                let (setting, advice) = (mismatch.setting.as_str(), mismatch.advice.as_str());
+                events.push(Event::Mismatch { setting, values: describe(&mismatch.values), advice });
+            }
+        }
+        self.mismatches.retain(|setting, known| {
+            let remains = check.mismatches.iter().any(|mismatch| mismatch.setting == *setting)
+                || known.keys().any(|node| unreachable.contains(node));
+            events.extend((!remains).then(|| Event::MismatchResolved { setting: setting.clone() }));
+            remains
+        });
+
+        if let Some(reason) = &check.backup_stopped {
+            events.extend((self.stopped != *leader).then_some(Event::Stopped { reason }));
+            self.stopped = *leader;
+        } else if leader.is_some() && (self.stopped != *leader || unreachable.is_empty()) {
+            events.extend(self.stopped.take().map(|_| Event::Resumed));
+        }
+
+        for fault in check.backup_faults.iter().filter(|fault| self.faults.insert(fault.node_id)) {
+            events.push(Event::Fault { node: fault.node_id, reason: &fault.message });
+        }
+        self.faults.retain(|node| {
+            let remains = check.backup_faults.iter().any(|fault| fault.node_id == *node)
+                || unreachable.contains(node)
+                || leader.is_none();
+            events.extend((!remains).then_some(Event::FaultResolved { node: *node }));
+            remains
+        });
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::members::config_check::Mismatch;
+
+    /// Builds a round in which nodes 1, 2, … have these quotas; `-` is a node that does not respond.
+    fn round(quotas: &str) -> Round {
+        let (mut values, mut unreachable) = (BTreeMap::<char, Vec<u64>>::new(), BTreeSet::new());
+        for (node, quota) in (1..).zip(quotas.chars()) {
+            if quota == '-' {
+                unreachable.insert(node);
+            } else {
+                values.entry(quota).or_default().push(node);
+            }
+        }
+        let values = values.into_iter().map(|(value, nodes)| SettingValue { value: value.into(), nodes });
+        let mismatch = Mismatch {
+            setting: "quota_bytes".to_owned(),
+            values: values.collect(),
+            message: String::new(),
+            advice: String::new(),
+        };
+        let mismatches = Vec::from_iter(Some(mismatch).filter(|mismatch| mismatch.values.len() > 1));
+        Round { check: ConfigCheck { mismatches, ..ConfigCheck::default() }, leader: Some(1), unreachable }
+    }
+
+    #[test]
+    fn mismatch_is_logged_once_however_often_members_restart() {
+        let mut logged = Logged::default();
+        assert_eq!(logged.update(&round("00-")), []);
+        assert!(matches!(logged.update(&round("005"))[..], [Event::Mismatch { .. }]));
+        for quotas in ["005", "00-", "005", "0-5", "005"] {
+            assert_eq!(logged.update(&round(quotas)), [], "{quotas}");
+        }
+        assert!(matches!(logged.update(&round("055"))[..], [Event::Mismatch { .. }]));
+        assert!(matches!(logged.update(&round("555"))[..], [Event::MismatchResolved { .. }]));
+        assert_eq!(logged.update(&round("555")), []);
+    }
+
+    #[test]
+    fn mismatch_is_resolved_when_member_is_removed() {
+        let mut logged = Logged::default();
+        logged.update(&round("005"));
+        assert!(matches!(logged.update(&round("00"))[..], [Event::MismatchResolved { .. }]));
+    }
+
+    #[test]
+    fn stopped_backup_is_logged_once_and_outlasts_an_election() {
+        let (mut logged, mut stopped) = (Logged::default(), round("000"));
+        stopped.check.backup_stopped = Some("why".to_owned());
+        assert_eq!(logged.update(&stopped), [Event::Stopped { reason: "why" }]);
+        assert_eq!(logged.update(&Round { leader: None, ..round("000") }), []);
+        assert_eq!(logged.update(&stopped), []);
+        assert_eq!(logged.update(&Round { leader: Some(2), ..round("-00") }), [Event::Resumed]);
+    }
+}
