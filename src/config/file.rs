@@ -48,6 +48,7 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
         &mut options.peer_trusted_ca_file,
         &mut options.peer_client_crl_file,
         &mut options.peer_crl_file,
+        &mut options.backup_key_file,
     ] {
         *file = file.take().map(|file| path.with_file_name("").join(file));
     }

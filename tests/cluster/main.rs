@@ -16,6 +16,8 @@ mod catch_up;
 #[cfg(test)]
 mod cli;
 #[cfg(test)]
+mod config_mismatch;
+#[cfg(test)]
 mod damage;
 #[cfg(test)]
 mod descriptors;

@@ -1,8 +1,12 @@
 //! `setup`: a folder for each node of a cluster that is closed from its first moment.
 //!
 //! It works on files alone and speaks to no node. The folder `admin` keeps the authority and a record of the
-//! cluster, so a later call adds nodes or renews certificates and leaves everything else as it is.
+//! cluster, so a later call adds nodes, renews certificates or changes the backup options, and leaves
+//! everything else as it is.
 
+mod backup;
+mod config_text;
+mod inherit;
 mod plan;
 
 use std::fs::{self, DirBuilder};
@@ -18,8 +22,11 @@ use serde_json::json;
 use crate::args::{OutputArgs, help};
 use crate::cert::{LOOPBACK, Owner, Store, cannot};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, replace};
+use crate::files::{PRIVATE, folder_of, replace};
 use crate::output::{Io, quoted};
+use backup::{BackupArgs, is_backup_option};
+use config_text::{ConfigText, Settings};
+use inherit::{Inherited, Source};
 use plan::{ADMIN, Machine, Plan, Ports, parse_host, parse_machine};
 
 /// The code of its failures.
@@ -32,10 +39,14 @@ pub(crate) const HELP: &str = help!(
   kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --also kv.example.net
   kvorum setup --nodes kv4=10.0.0.4        one more node for the same cluster
   kvorum setup --renew                     new certificates for all nodes
+  kvorum setup --backup-to s3://b/kvorum   continuous backup on all nodes
 
 Copy each folder to its machine and start the node: the cluster forms by itself, with TLS, a
 secret and authentication on. The password of root is shown once and is stored nowhere. The
-folder admin can make certificates and nodes, so keep it safe, and off the nodes."
+folder admin can make certificates and nodes, so keep it safe, and off the nodes.
+
+A node that is added later inherits the settings in the other nodes' kvorum.toml files, including
+those that you have added by hand."
 );
 
 /// Arguments of `setup`.
@@ -47,7 +58,7 @@ pub struct SetupArgs {
         value_name = "[NAME=]HOST,…",
         value_delimiter = ',',
         value_parser = parse_machine,
-        required_unless_present = "renew"
+        required_unless_present_any = ["renew", "to", "interval_seconds", "keep_days", "key_file"]
     )]
     nodes: Vec<Machine>,
     /// More names under which clients call any node, such as that of a load balancer
@@ -68,37 +79,21 @@ pub struct SetupArgs {
     #[arg(long)]
     renew: bool,
     #[command(flatten)]
+    backup: BackupArgs,
+    #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
 
 pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (out, admin) = (args.out.as_path(), args.out.join(ADMIN));
     let record = admin.join("cluster.json");
-    let (mut plan, password) = match fs::read(&record) {
-        Ok(bytes) => {
-            (serde_json::from_slice(&bytes).map_err(|error| cannot("read", &record, &error.into()))?, None)
-        }
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("read", &record, &error)),
-        Err(_) if has_nodes(out) => {
-            let message =
-                format!("{} has folders of nodes, and {} is missing", out.display(), record.display());
-            let hint = "put the folder admin back; or, for another cluster, name another folder with --out";
-            return Err(Failure::failed(FAILED, message).hint(hint));
-        }
-        Err(_) if args.renew => {
-            let message = format!("there is no cluster in {}", out.display());
-            return Err(Failure::failed(FAILED, message).hint("name the folder of the first call with --out"));
-        }
-        Err(_) => {
-            let password = random_hex(12)?;
-            let root_hash = bcrypt::hash(&password, BCRYPT_COST)
-                .map_err(|error| Failure::failed(FAILED, error.to_string()))?;
-            (Plan::new(args.name, args.ports, root_hash), Some(password))
-        }
-    };
+    let (mut plan, password) = load_plan(&args, &record)?;
     let known = plan.nodes.len();
+    let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
     let has_more_names = plan.add(args.nodes, args.also)?;
     let renews = args.renew || has_more_names;
+    let dirs: Vec<_> = plan.nodes.iter().map(|node| out.join(&node.name)).chain([admin.clone()]).collect();
+    let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
 
     make_folder(&admin)?;
     let mut store = Store::open(&admin)?;
@@ -110,7 +105,11 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     if password.is_some() {
         write(&secret_file, &format!("{}\n", random_hex(32)?))?;
     }
-    let mut written = Vec::new();
+    if sets_backup {
+        plan.backup = backup_settings(&inherited.settings);
+        copy_files(&inherited, is_backup_option, &admin)?;
+    }
+    let (mut written, mut changes) = (Vec::new(), Changes::default());
     for (index, node) in plan.nodes.iter().enumerate() {
         let folder = out.join(&node.name);
         let is_new = index >= known || !folder.join("kvorum.toml").exists();
@@ -122,23 +121,129 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let config = folder.join("kvorum.toml");
         if is_new {
             write(&folder.join("secret"), &read(&secret_file)?)?;
-            write(&config, &plan.config(index, node))?;
+            changes.added = write_config(&plan.config(index, node), &inherited, &folder)?;
         } else if plan.nodes.len() > known || has_more_names {
             write(&config, &plan.brought_up_to_date(&read(&config)?))?;
+        }
+        if sets_backup && !is_new && update_backup(&inherited, &folder)? {
+            changes.reconfigured.push(node.name.as_str());
         }
     }
     // Last, so nobody goes on with a first call that broke off before it showed the password.
     write(&record, &format!("{:#}\n", json!(plan)))?;
 
+    if sets_backup || written.iter().any(|(_, is_new)| *is_new) {
+        changes.warnings = inherited.warnings;
+    }
     if io.is_json() {
         let nodes = (1..).zip(&plan.nodes).map(|(id, node): (u64, _)| {
             json!({ "id": id, "name": node.name, "folder": out.join(&node.name), "endpoint": plan.endpoint(node) })
         });
         let nodes: Vec<_> = nodes.collect();
-        return io
-            .json(&json!({ "nodes": nodes, "cacert": store.authority_file(), "root_password": password }));
+        return io.json(&json!({
+            "nodes": nodes, "cacert": store.authority_file(), "root_password": password,
+            "settings": changes.added, "reconfigured": changes.reconfigured, "warnings": changes.warnings,
+        }));
     }
-    io.line(&next_steps(&plan, out, &written, password.as_deref()))
+    changes.warnings.iter().for_each(|warning| io.note(&format!("warning: {warning}")));
+    io.line(&next_steps(&plan, out, &written, &changes, password.as_deref()))
+}
+
+/// What a call has done to the nodes' settings.
+#[derive(Default)]
+struct Changes<'a> {
+    /// The options that new nodes have beyond the generated ones.
+    added: Vec<String>,
+    /// The existing nodes whose backup options have changed.
+    reconfigured: Vec<&'a str>,
+    warnings: Vec<String>,
+}
+
+/// Reads the cluster's `record`, or starts a new cluster, for which it also returns the password of root.
+fn load_plan(args: &SetupArgs, record: &Path) -> Result<(Plan, Option<String>), Failure> {
+    let out = args.out.as_path();
+    Ok(match fs::read(record) {
+        Ok(bytes) => {
+            (serde_json::from_slice(&bytes).map_err(|error| cannot("read", record, &error.into()))?, None)
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("read", record, &error)),
+        Err(_) if has_nodes(out) => {
+            let message =
+                format!("{} has folders of nodes, and {} is missing", out.display(), record.display());
+            let hint = "put the folder admin back; or, for another cluster, name another folder with --out";
+            return Err(Failure::failed(FAILED, message).hint(hint));
+        }
+        Err(_) if args.renew || args.nodes.is_empty() => {
+            let message = format!("there is no cluster in {}", out.display());
+            return Err(Failure::failed(FAILED, message).hint("name the folder of the first call with --out"));
+        }
+        Err(_) => {
+            let password = random_hex(12)?;
+            let root_hash = bcrypt::hash(&password, BCRYPT_COST)
+                .map_err(|error| Failure::failed(FAILED, error.to_string()))?;
+            (Plan::new(args.name.clone(), args.ports, root_hash), Some(password))
+        }
+    })
+}
+
+/// Reads the existing nodes' configurations. If all were moved away, the recorded backup options stand in.
+fn sources(plan: &Plan, out: &Path) -> Result<Vec<Source>, Failure> {
+    let mut sources = Vec::new();
+    for Machine { name, .. } in &plan.nodes {
+        let (dir, config) = (out.join(name), out.join(name).join("kvorum.toml"));
+        if config.exists() {
+            sources.push(Source {
+                name: name.clone(),
+                dir,
+                settings: ConfigText::parse(&read(&config)?, &config)?.settings(),
+            });
+        }
+    }
+    if sources.is_empty() {
+        sources.push(Source { name: ADMIN.to_owned(), dir: out.join(ADMIN), settings: plan.backup.clone() });
+    }
+    Ok(sources)
+}
+
+/// Writes a new node's `kvorum.toml`, and returns the names of the options added to the `generated` text.
+fn write_config(generated: &str, inherited: &Inherited, dir: &Path) -> Result<Vec<String>, Failure> {
+    let config = dir.join("kvorum.toml");
+    let generated = ConfigText::parse(generated, &config)?;
+    let added = inherited.missing_in(&generated.settings());
+    copy_files(inherited, |_| true, dir)?;
+    write(&config, &generated.replace(|name| added.contains_key(name), &added)?)?;
+    Ok(added.into_keys().collect())
+}
+
+/// Gives an existing node the backup options in `wanted`, and returns whether its configuration has changed.
+fn update_backup(wanted: &Inherited, dir: &Path) -> Result<bool, Failure> {
+    let (config, backup) = (dir.join("kvorum.toml"), backup_settings(&wanted.settings));
+    let text = ConfigText::parse(&read(&config)?, &config)?;
+    let gets_key = copy_files(wanted, is_backup_option, dir)? > 0;
+    let differs = backup_settings(&text.settings()) != backup;
+    if differs {
+        write(&config, &text.replace(is_backup_option, &backup)?)?;
+    }
+    Ok(differs || gets_key)
+}
+
+fn backup_settings(settings: &Settings) -> Settings {
+    settings.clone().into_iter().filter(|(name, _)| is_backup_option(name)).collect()
+}
+
+/// Copies the files that the chosen options name into `dir`, and returns their number. It never overwrites
+/// a file: that may be a certificate which was just issued, or the only copy of a key.
+fn copy_files(inherited: &Inherited, is_chosen: impl Fn(&str) -> bool, dir: &Path) -> Result<usize, Failure> {
+    let mut copied = 0;
+    for (name, (path, content)) in &inherited.files {
+        let path = dir.join(path);
+        if is_chosen(name) && !path.exists() {
+            make_folder(folder_of(&path))?;
+            write(&path, content)?;
+            copied += 1;
+        }
+    }
+    Ok(copied)
 }
 
 /// Whether `out` has the folder of a node, which must not be mixed up with a new cluster.
@@ -162,7 +267,13 @@ fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &P
 }
 
 /// Says what to do with the folders that were `written`, each of which is new or not.
-fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: Option<&str>) -> String {
+fn next_steps(
+    plan: &Plan,
+    out: &Path,
+    written: &[(&Machine, bool)],
+    changes: &Changes<'_>,
+    password: Option<&str>,
+) -> String {
     let new: Vec<_> = written.iter().filter(|(_, is_new)| *is_new).map(|(node, _)| *node).collect();
     let (admin, out) = (quoted(&out.join(ADMIN).to_string_lossy()), quoted(&out.to_string_lossy()));
     let mut parts = Vec::new();
@@ -177,6 +288,16 @@ fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: O
                  kvorum serve --config {name}/kvorum.toml --data-dir {name}/data"
             ),
         ]);
+    }
+    if !changes.added.is_empty() {
+        parts.push(format!("Each new kvorum.toml also sets {}.", changes.added.join(", ")));
+    }
+    if !changes.reconfigured.is_empty() {
+        parts.push(format!(
+            "The backup options of {} have changed. Copy kvorum.toml, and backup.key if there is one, from\n\
+             each of these directories in {out} to its machine, and restart the nodes one at a time.",
+            changes.reconfigured.join(", ")
+        ));
     }
     if written.len() > new.len() {
         parts.push(format!(
@@ -206,7 +327,7 @@ fn next_steps(plan: &Plan, out: &Path, written: &[(&Machine, bool)], password: O
              machines when you get to it. They need no restart."
                 .to_owned(),
         );
-    } else if written.is_empty() {
+    } else if written.is_empty() && changes.reconfigured.is_empty() {
         parts.push(format!("Nothing has changed: {out} has a folder for each of these nodes already."));
     }
     parts.join("\n\n")

@@ -6,6 +6,7 @@ use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::config_text::Settings;
 use crate::cert::{is_host, parse_owner};
 use crate::failure::Failure;
 
@@ -62,11 +63,14 @@ pub(super) struct Plan {
     pub(super) also: Vec<String>,
     /// All nodes that there ever were, in the order of their ids, which count from 1.
     pub(super) nodes: Vec<Machine>,
+    /// The backup options of the last call that had any, for when no node's `kvorum.toml` is left.
+    #[serde(default)]
+    pub(super) backup: Settings,
 }
 
 impl Plan {
     pub(super) fn new(name: String, ports: Ports, root_hash: String) -> Self {
-        Self { name, ports, root_hash, also: Vec::new(), nodes: Vec::new() }
+        Self { name, ports, root_hash, also: Vec::new(), nodes: Vec::new(), backup: Settings::new() }
     }
 
     /// Adds the nodes and names that it does not have yet, and says whether there was such a name.

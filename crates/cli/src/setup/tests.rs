@@ -111,6 +111,12 @@ async fn a_cluster_that_could_not_run_is_refused_before_anything_is_written() {
         ("--nodes a=10.0.0.1,b=10.0.0.1", "a and b are both at 10.0.0.1"),
         ("--nodes a=10.0.0.1,a=10.0.0.2", "a node keeps its address"),
         ("--nodes a=10.0.0.1 --peer-port 2379", "must all be different"),
+        ("--nodes a=10.0.0.1 --backup-keep-days 3", "need a target"),
+        ("--nodes a=10.0.0.1 --backup-to gs://b", "s3://BUCKET/PREFIX"),
+        ("--nodes a=10.0.0.1 --backup-to s3://", "names no bucket"),
+        ("--nodes a=10.0.0.1 --backup-to s3://id:secret@b", "is s3://***@b,"),
+        ("--nodes a=10.0.0.1 --backup-to /b --backup-key-file /dev/null", "holds no key"),
+        ("--backup-to /b", "there is no cluster in"),
         ("--renew", "there is no cluster in"),
     ] {
         let (exit, captured) = run(out.path(), line).await;
@@ -121,5 +127,80 @@ async fn a_cluster_that_could_not_run_is_refused_before_anything_is_written() {
         ["a=10.0.0.1:21001", "a=0.0.0.0", "admin=kv1", "root=kv1", "../a=kv1", "a=*.example.net", "a="]
     {
         assert!(parse(&["setup", "--nodes", nodes]).is_err(), "{nodes}");
+    }
+}
+
+fn append(out: &Path, node: &str, text: &str) {
+    let path = out.join(node).join("kvorum.toml");
+    fs::write(&path, fs::read_to_string(&path).unwrap() + text).unwrap();
+}
+
+fn settings(out: &Path, node: &str) -> super::Settings {
+    let path = out.join(node).join("kvorum.toml");
+    super::ConfigText::parse(&fs::read_to_string(&path).unwrap(), &path).unwrap().settings()
+}
+
+#[tokio::test]
+async fn backup_options_reach_every_node_and_survive_later_calls() {
+    let (dir, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (out, key) = (dir.path(), keys.path().join("key"));
+    fs::write(&key, "7".repeat(64)).unwrap();
+    let options = format!("--backup-to s3://b/kv/ --backup-keep-days 30 --backup-key-file {}", key.display());
+    let (exit, captured) = run(out, &format!("--nodes a=10.0.0.1,b=10.0.0.2 {options}")).await;
+    assert_eq!((exit, captured.err()), (Exit::Done, ""));
+    let has_backup = |node: &str, days: &str| {
+        let found = settings(out, node);
+        let found = ["backup_to", "backup_key_file", "backup_keep_days"].map(|name| found[name].clone());
+        assert_eq!(found, ["\"s3://b/kv\"", "\"backup.key\"", days], "{node}");
+        assert_eq!(fs::read_to_string(out.join(node).join("backup.key")).unwrap(), "7".repeat(64));
+    };
+    run(out, "--renew").await;
+    run(out, "--nodes c=10.0.0.3").await;
+    for node in ["a", "b", "c"] {
+        has_backup(node, "30");
+    }
+
+    let before = files(out);
+    let (_, captured) = run(out, "--backup-keep-days 7").await;
+    assert!(captured.out().contains("restart the nodes one at a time"), "{}", captured.out());
+    assert_eq!(changed(&before, &files(out)), "a/kvorum.toml admin/cluster.json b/kvorum.toml c/kvorum.toml");
+    has_backup("a", "7");
+
+    // The directories were moved to their machines.
+    for node in ["a", "b", "c"] {
+        fs::remove_dir_all(out.join(node)).unwrap();
+    }
+    run(out, "--nodes d=10.0.0.4").await;
+    has_backup("d", "7");
+
+    fs::write(&key, "8".repeat(64)).unwrap();
+    let (before, (exit, refused)) = (files(out), run(out, &options).await);
+    assert!(exit == Exit::Usage && refused.err().contains("holds another key"), "{}", refused.err());
+    assert_eq!(files(out), before);
+}
+
+#[tokio::test]
+async fn added_node_inherits_settings_that_were_added_by_hand() {
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path();
+    run(out, "--nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3").await;
+    append(out, "a", "log_filter = 'debug'\nquota_bytes = '8GiB'\n");
+    for node in ["a", "b", "c"] {
+        append(out, node, "access_log = '/var/log/kvorum/access'\n[backup]\nto = '/mnt/b'\nkey_file = 'k'\n");
+        fs::write(out.join(node).join("k"), "7".repeat(64)).unwrap();
+        let path = out.join(node).join("kvorum.toml");
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"full\"", "\"off\"")).unwrap();
+    }
+    let (exit, captured) = run(out, "--nodes d=10.0.0.4").await;
+    assert_eq!(exit, Exit::Done, "{}", captured.err());
+    let names = "access_log, backup_key_file, backup_to, console, quota_bytes.";
+    assert!(captured.out().contains(names), "{}", captured.out());
+    let found = settings(out, "d");
+    let values = ["id", "backup_to", "quota_bytes", "console"].map(|name| found[name].as_str());
+    assert_eq!(values, ["4", "\"/mnt/b\"", "\"8GiB\"", "\"off\""]);
+    assert!(!found.contains_key("log_filter") && out.join("d/k").exists());
+    assert_eq!(files(out)["d/kvorum.toml"].matches("\nconsole =").count(), 1);
+    for warning in ["log_filter of a is specific to that node", "differ in quota_bytes; using those of a"] {
+        assert!(captured.err().contains(warning), "{}", captured.err());
     }
 }

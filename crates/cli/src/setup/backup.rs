@@ -1,0 +1,91 @@
+//! The backup options of `setup`, which it writes to the configuration of every node.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, value_parser};
+use kvorum_archive::{Key, Target};
+use serde_json::json;
+
+use super::config_text::Settings;
+use super::inherit::Inherited;
+use crate::failure::Failure;
+
+/// The name of the encryption key in the directory of each node, and in `admin`.
+const KEY_FILE: &str = "backup.key";
+const KEY_OPTION: &str = "backup_key_file";
+
+/// The options of `kvorum serve` for continuous backup.
+#[derive(Debug, Args)]
+pub(super) struct BackupArgs {
+    /// Back up continuously to this bucket (`s3://BUCKET/PREFIX`), or to a directory that all nodes share
+    #[arg(long = "backup-to", value_name = "TARGET")]
+    to: Option<String>,
+    /// Seconds between two writes to the archive (default 5)
+    #[arg(long = "backup-interval-seconds", value_name = "S", value_parser = value_parser!(u64).range(1..=3_600))]
+    interval_seconds: Option<u64>,
+    /// Days within which every moment can be restored (default 14)
+    #[arg(long = "backup-keep-days", value_name = "DAYS", value_parser = value_parser!(u64).range(1..=36_500))]
+    keep_days: Option<u64>,
+    /// Encrypt the archive with the key in this file (`openssl rand -hex 32`), which is copied to each node
+    #[arg(long = "backup-key-file", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl BackupArgs {
+    /// Applies the given options on top of the `inherited` ones, and returns whether any was given.
+    ///
+    /// # Errors
+    /// A usage error if a node could not archive with the result, or if it would overwrite another key in
+    /// one of `dirs`.
+    pub(super) fn apply(&self, inherited: &mut Inherited, dirs: &[PathBuf]) -> Result<bool, Failure> {
+        let given = [
+            ("backup_to", self.to.as_deref().map(target).transpose()?.map(|target| json!(target))),
+            ("backup_interval_seconds", self.interval_seconds.map(|seconds| json!(seconds))),
+            ("backup_keep_days", self.keep_days.map(|days| json!(days))),
+            (KEY_OPTION, self.key_file.as_ref().map(|_| json!(KEY_FILE))),
+        ];
+        let given = given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_string())));
+        let given: Settings = given.collect();
+        if given.is_empty() {
+            return Ok(false);
+        }
+        inherited.settings.extend(given);
+        if !inherited.settings.contains_key("backup_to") {
+            return Err(Failure::usage("the backup options need a target").hint("add --backup-to TARGET"));
+        }
+        if let Some(path) = &self.key_file {
+            inherited.files.insert(KEY_OPTION.to_owned(), (KEY_FILE.into(), read_key(path, dirs)?));
+        }
+        Ok(true)
+    }
+}
+
+/// Returns whether `name` is a backup option, or the table of these.
+pub(super) fn is_backup_option(name: &str) -> bool {
+    name == "backup" || name.starts_with("backup_")
+}
+
+fn target(text: &str) -> Result<String, Failure> {
+    let shown = Target::redact(text);
+    if shown != text {
+        let message = format!("--backup-to is {shown}, and must have neither credentials nor a query");
+        return Err(Failure::usage(message).hint("give the nodes credentials through the AWS_ variables"));
+    }
+    let target = Target::normalize(text).map_err(|error| Failure::usage(format!("--backup-to: {error}")))?;
+    if target == "s3:" || target.starts_with("s3:///") {
+        return Err(Failure::usage(format!("--backup-to is {text}, which names no bucket")));
+    }
+    Ok(target)
+}
+
+/// Reads and validates a key. A different key in `dirs` may be the only one that decrypts the archive.
+fn read_key(path: &Path, dirs: &[PathBuf]) -> Result<String, Failure> {
+    let key = Key::read(path).map_err(|error| Failure::usage(error.to_string()))?;
+    let differs = |old: &PathBuf| Key::read(old).is_ok_and(|old| old.fingerprint() != key.fingerprint());
+    if let Some(old) = dirs.iter().map(|dir| dir.join(KEY_FILE)).find(differs) {
+        let message = format!("{} holds another key, which existing backups need", old.display());
+        let hint = "to change the key, move each backup.key to a safe place, and name a new --backup-to too";
+        return Err(Failure::usage(message).hint(hint));
+    }
+    std::fs::read_to_string(path).map_err(|error| crate::cert::cannot("read", path, &error))
+}

@@ -1,0 +1,131 @@
+//! Reads and edits a `kvorum.toml`, so that `setup` can copy and replace options.
+//!
+//! Values are not interpreted: the node validates them. Edits keep the operator's comments and layout.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use toml_edit::{Array, DocumentMut, InlineTable, Item, Value};
+
+use super::FAILED;
+use crate::failure::Failure;
+
+/// Options by name, each with the canonical TOML text of its value.
+pub(super) type Settings = BTreeMap<String, String>;
+
+/// A parsed configuration file.
+pub(super) struct ConfigText(DocumentMut);
+
+impl ConfigText {
+    /// Parses `text`, the content of the file `path`.
+    ///
+    /// # Errors
+    /// If it is not valid TOML. The message names the line but does not quote it, as it may hold a secret.
+    pub(super) fn parse(text: &str, path: &Path) -> Result<Self, Failure> {
+        text.parse().map(Self).map_err(|error| {
+            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+            let line = 1 + before.matches('\n').count();
+            let message = format!("{}, line {line}: {}", path.display(), error.message());
+            Failure::failed(FAILED, message).hint("correct the file, and run the command again")
+        })
+    }
+
+    /// Returns the options under their top-level names: `to` in `[backup]` is `backup_to`, and the `[[limit]]`
+    /// tables become one array.
+    pub(super) fn settings(&self) -> Settings {
+        let mut settings = Settings::new();
+        for (name, item) in self.0.iter() {
+            match item.clone().into_value().as_ref().map(canonical) {
+                Ok(Value::InlineTable(table)) => settings.extend(
+                    table.iter().map(|(key, value)| (format!("{name}_{key}"), canonical(value).to_string())),
+                ),
+                Ok(value) => drop(settings.insert(name.to_owned(), value.to_string())),
+                Err(_) => {}
+            }
+        }
+        settings
+    }
+
+    /// Returns the text with the `new` options in place of the options and tables that match `is_replaced`.
+    ///
+    /// # Errors
+    /// If a value in `new` is not valid TOML.
+    pub(super) fn replace(
+        mut self,
+        is_replaced: impl Fn(&str) -> bool,
+        new: &Settings,
+    ) -> Result<String, Failure> {
+        self.0.retain(|name, item| !is_replaced(name) || (item.is_value() && new.contains_key(name)));
+        for (name, text) in new {
+            let invalid =
+                |_| Failure::failed(FAILED, format!("the recorded value of {name} is not valid TOML"));
+            let mut value: Value = text.parse().map_err(invalid)?;
+            let item = self.0.entry(name).or_insert(Item::None);
+            *value.decor_mut() = item.as_value().map(|old| old.decor().clone()).unwrap_or_default();
+            *item = Item::Value(value);
+        }
+        Ok(self.0.to_string())
+    }
+}
+
+/// Returns `value` without its layout, so that equal values have equal text.
+fn canonical(value: &Value) -> Value {
+    match value {
+        Value::String(text) => text.value().into(),
+        Value::Integer(number) => (*number.value()).into(),
+        Value::Float(number) => (*number.value()).into(),
+        Value::Boolean(on) => (*on.value()).into(),
+        Value::Datetime(time) => (*time.value()).into(),
+        Value::Array(items) => items.iter().map(canonical).collect::<Array>().into(),
+        Value::InlineTable(table) => {
+            table.iter().map(|(key, value)| (key, canonical(value))).collect::<InlineTable>().into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> ConfigText {
+        ConfigText::parse(text, Path::new("kvorum.toml")).unwrap()
+    }
+
+    fn settings<const N: usize>(options: [(&str, &str); N]) -> Settings {
+        options.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
+    }
+
+    #[test]
+    fn backup_options_are_found_in_every_toml_form() {
+        for text in [
+            "backup_to = '/a#b,c' # why\nbackup_keep_days=3",
+            "\u{feff}\"backup_to\" = \"/a#b,c\"\r\n#backup_key_file = 'k'\r\nbackup_keep_days = 0x3\r\n",
+            "backup.to = '/a#b,c'\nbackup . keep_days = 3\n",
+            "backup = { to = '/a#b,c', keep_days = 3 }\n",
+            "[ backup ] # it's here\n  to = '/a#b,c'\n\nkeep_days = 3\n",
+        ] {
+            let expected = settings([("backup_to", "\"/a#b,c\""), ("backup_keep_days", "3")]);
+            assert_eq!(parse(text).settings(), expected, "{text}");
+            let new = settings([("backup_to", "\"/new\"")]);
+            let replaced = parse(text).replace(|name| name.starts_with("backup"), &new).unwrap();
+            assert_eq!(parse(&replaced).settings(), new, "{text}");
+        }
+    }
+
+    #[test]
+    fn edit_keeps_comments_and_limit_tables() {
+        let text =
+            "# above\na = 1 # beside\nb = [\n 'x', # one\n]\n[[limit]]\nuser = 'ci'\n[[limit]]\nuser = '*'\n";
+        let limits = r#"[{ user = "ci" }, { user = "*" }]"#;
+        assert_eq!(parse(text).settings(), settings([("a", "1"), ("b", r#"["x"]"#), ("limit", limits)]));
+        let edited = parse(text).replace(|name| name == "a", &settings([("a", "2"), ("c", "3")])).unwrap();
+        assert_eq!(edited, text.replace("a = 1", "a = 2").replacen("[[limit]]", "c = 3\n[[limit]]", 1));
+    }
+
+    #[test]
+    fn syntax_error_names_the_line_without_quoting_it() {
+        let parsed = ConfigText::parse("id = 1\ncluster_secret = hunter2\n", Path::new("kvorum.toml"));
+        let message = format!("{:?}", parsed.err().unwrap());
+        assert!(message.contains("kvorum.toml, line 2") && !message.contains("hunter2"), "{message}");
+    }
+}

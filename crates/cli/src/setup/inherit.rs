@@ -1,0 +1,120 @@
+//! The settings that a new node inherits from the `kvorum.toml` files of the existing nodes.
+//!
+//! The files are the source because operators edit them by hand. A cluster-wide setting is inherited if any
+//! file has it: omitting `backup_to` would silently stop the backup. Any other setting is inherited if a
+//! majority of the files agree on it, so that the tuning of one node does not spread.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use super::config_text::Settings;
+
+/// The name prefixes of the cluster-wide settings. Options with one prefix depend on each other, and are
+/// taken from the same file.
+const CLUSTER_WIDE: [&str; 4] = ["backup_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
+/// The options that identify a node, or that `setup` maintains itself.
+const PER_NODE: [&str; 14] = [
+    "advertise_addr",
+    "allowed_hosts",
+    "cert_file",
+    "cluster_secret",
+    "cluster_secret_file",
+    "data_dir",
+    "grpc_addr",
+    "http_addr",
+    "id",
+    "initial_root_password_hash",
+    "join",
+    "join_as",
+    "key_file",
+    "peer_addr",
+];
+/// The options for a node's own certificate for peers, which `setup` does not issue.
+const PEER_IDENTITY: [&str; 2] = ["peer_cert_file", "peer_key_file"];
+
+/// The configuration of an existing node.
+pub(super) struct Source {
+    pub(super) name: String,
+    /// The directory in which the files that it names lie.
+    pub(super) dir: PathBuf,
+    pub(super) settings: Settings,
+}
+
+/// The settings for new nodes.
+#[derive(Default)]
+pub(super) struct Inherited {
+    pub(super) settings: Settings,
+    /// For each option that names a file in a node's directory: its relative path, and its content.
+    pub(super) files: BTreeMap<String, (PathBuf, String)>,
+    /// The settings on which the existing nodes disagree. They hold no values, which may be secret.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Inherited {
+    /// Chooses the settings from `sources`, which are in the order of their node ids.
+    pub(super) fn from_sources(sources: &[Source]) -> Self {
+        let mut inherited = Self::default();
+        let names = sources.iter().flat_map(|source| source.settings.keys().map(String::as_str));
+        let groups: BTreeSet<_> = names.filter(|name| !PER_NODE.contains(name)).map(group_of).collect();
+        for group in groups {
+            let count =
+                |source| sources.iter().filter(|it| values(it, group) == values(source, group)).count();
+            // Of equally common values, that of the newest node wins.
+            let candidates = sources.iter().filter(|source| !values(source, group).is_empty());
+            let Some(source) = candidates.max_by_key(|source| count(source)) else { continue };
+            let (agreeing, name) = (count(source), &source.name);
+            let options = values(source, group).into_keys().collect::<Vec<_>>().join(", ");
+            if CLUSTER_WIDE.contains(&group) {
+                inherited.take(source, group);
+                inherited.warnings.extend((agreeing < sources.len()).then(|| {
+                    format!("the nodes' kvorum.toml files differ in {options}; using those of {name}. Make them equal on all nodes")
+                }));
+            } else if 2 * agreeing > sources.len() && !PEER_IDENTITY.contains(&group) {
+                inherited.take(source, group);
+            } else {
+                let warning = format!("{options} of {name} is specific to that node and is not inherited");
+                inherited.warnings.push(warning);
+            }
+        }
+        inherited
+    }
+
+    fn take(&mut self, source: &Source, group: &str) {
+        for (name, value) in values(source, group) {
+            self.settings.insert(name.to_owned(), value.to_owned());
+            let Some(path) = relative_file(name, value) else { continue };
+            match fs::read_to_string(source.dir.join(path)) {
+                Ok(content) => drop(self.files.insert(name.to_owned(), (path.to_owned(), content))),
+                Err(error) => self.warnings.push(format!(
+                    "{name} names {}, which cannot be read in {} ({error}); put it beside the new kvorum.toml",
+                    path.display(),
+                    source.dir.display()
+                )),
+            }
+        }
+    }
+
+    /// Returns the settings that `generated` lacks, or has with another value.
+    pub(super) fn missing_in(&self, generated: &Settings) -> Settings {
+        let mut missing = self.settings.clone();
+        missing.retain(|name, value| generated.get(name) != Some(value));
+        missing
+    }
+}
+
+fn group_of(name: &str) -> &str {
+    CLUSTER_WIDE.into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or(name)
+}
+
+fn values<'a>(source: &'a Source, group: &str) -> BTreeMap<&'a str, &'a str> {
+    let all = source.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    all.filter(|(name, _)| group_of(name) == group).collect()
+}
+
+/// Returns the path that an option names, if it is a file within the node's directory.
+fn relative_file<'a>(name: &str, value: &'a str) -> Option<&'a Path> {
+    let path = Path::new(value.trim_matches(['"', '\'']));
+    let is_within = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+    (name.ends_with("_file") && is_within).then_some(path)
+}
