@@ -3,6 +3,7 @@
 mod crowd;
 mod identity;
 mod settings;
+mod watches;
 
 use std::time::Duration;
 

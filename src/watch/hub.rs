@@ -1,6 +1,6 @@
 //! The watchers, and the cursor that all who are up to date share.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -114,6 +114,9 @@ pub(super) struct Registry {
     pub(super) at: i64,
     /// Synced watchers. One that starts in the future is among them.
     synced: Index,
+    /// Synced watchers that were ahead of dispatch when they were placed, by session,
+    /// [`Watcher::min_progress`] and number.
+    ahead: BTreeSet<(u64, i64, u64)>,
     /// Unsynced watchers by session, the revision that each needs next, and number.
     pub(super) unsynced: BTreeMap<(u64, i64, u64), Arc<Watcher>>,
     /// Open sessions by number.
@@ -137,6 +140,9 @@ impl Registry {
     pub(super) fn place(&mut self, watcher: Arc<Watcher>) {
         if watcher.next() > self.at {
             watcher.set_place(Place::Synced);
+            if watcher.min_progress() > self.at {
+                self.ahead.insert(ahead_key(&watcher));
+            }
             self.synced.insert(watcher);
         } else {
             self.wait_for_history(watcher);
@@ -149,13 +155,19 @@ impl Registry {
         self.unsynced.insert(unsynced_key(&watcher), watcher);
     }
 
+    /// Takes a synced watcher away from dispatch.
+    fn remove_synced(&mut self, watcher: &Arc<Watcher>) {
+        self.synced.remove(watcher);
+        self.ahead.remove(&ahead_key(watcher));
+    }
+
     /// Takes a watcher out for good, unless it is already. Tells whether it was here.
     fn remove(&mut self, watcher: &Arc<Watcher>) -> bool {
         if watcher.is(Place::Ended) {
             return false;
         }
         if watcher.is(Place::Synced) {
-            self.synced.remove(watcher);
+            self.remove_synced(watcher);
         } else {
             self.unsynced.remove(&unsynced_key(watcher));
         }
@@ -179,14 +191,20 @@ impl Registry {
         self.unsynced_of(session, i64::MIN, i64::MAX).next().is_some()
     }
 
-    /// Answers sessions that asked for progress and have been told everything.
+    /// Returns whether dispatch's cursor is too old a resume point for a watcher of the session.
+    fn has_ahead(&self, session: u64) -> bool {
+        let beyond = (session, self.at.saturating_add(1), 0)..=(session, i64::MAX, u64::MAX);
+        self.ahead.range(beyond).next().is_some()
+    }
+
+    /// Answers the progress requests of sessions whose watchers can all resume after dispatch's cursor.
     pub(super) fn answer_progress(&mut self) {
         if self.awaiting.is_empty() {
             return;
         }
         let mut awaiting = std::mem::take(&mut self.awaiting);
         awaiting.retain(|session, (queue, wanted)| {
-            let is_told = self.at >= *wanted && !self.has_unsynced(*session);
+            let is_told = self.at >= *wanted && !self.has_unsynced(*session) && !self.has_ahead(*session);
             if is_told {
                 queue.all_told(self.at);
             }
@@ -207,9 +225,9 @@ impl Registry {
     }
 
     /// What each part holds.
-    pub(super) fn sizes(&self) -> [usize; 6] {
-        let Self { synced, unsynced, sessions, awaiting, due, watchers, .. } = self;
-        [synced.len(), unsynced.len(), sessions.len(), awaiting.len(), due.len(), *watchers]
+    pub(super) fn sizes(&self) -> [usize; 7] {
+        let Self { synced, ahead, unsynced, sessions, awaiting, due, watchers, .. } = self;
+        [synced.len(), ahead.len(), unsynced.len(), sessions.len(), awaiting.len(), due.len(), *watchers]
     }
 }
 
@@ -217,11 +235,16 @@ pub(super) fn unsynced_key(watcher: &Watcher) -> (u64, i64, u64) {
     (watcher.queue.number, watcher.next(), watcher.number)
 }
 
+fn ahead_key(watcher: &Watcher) -> (u64, i64, u64) {
+    (watcher.queue.number, watcher.min_progress(), watcher.number)
+}
+
 impl Hub {
     pub(super) fn new(history: Arc<dyn History>, options: WatchOptions) -> Self {
         let registry = Registry {
             at: history.recent().revision(),
             synced: Index::default(),
+            ahead: BTreeSet::new(),
             unsynced: BTreeMap::new(),
             sessions: HashMap::new(),
             awaiting: HashMap::new(),
@@ -402,7 +425,7 @@ impl Hub {
         registry.at = events.revision;
         count(&self.counters.fell_behind, behind.len());
         for watcher in behind {
-            registry.synced.remove(&watcher);
+            registry.remove_synced(&watcher);
             watcher.set_next(events.revision);
             let queue = Arc::clone(&watcher.queue);
             registry.place(watcher);

@@ -28,6 +28,9 @@
 //!   (split only for those who asked for fragments), or it is canceled and told
 //!   the revision up to which changes were compacted.
 //! - A progress message with revision R comes after every change up to R.
+//! - Complete event messages, progress messages, and `Created` for a watcher without
+//!   a start revision are resume points: a client that watches again after their
+//!   revision, on any node, misses and repeats nothing.
 //! - Applying commands never waits for a watcher, and a session that is not read
 //!   holds a bounded queue and nothing else; its watchers go on from where they
 //!   were when there is room again.
@@ -146,7 +149,7 @@ pub enum WatchMessage {
     Events {
         /// The watcher.
         id: i64,
-        /// The store's revision, which may be past that of the changes.
+        /// The revision of the last event. Unless `more`, a client may resume after it.
         revision: i64,
         /// The changes; at least one.
         events: Vec<WatchEvent>,

@@ -167,9 +167,13 @@ impl State {
                 told.push(tell(at));
             }
             let bytes = *bytes;
-            self.told = 0;
+            let was_fragmented = std::mem::take(&mut self.told) > 0;
             self.items.pop_front();
             self.release(bytes, counters);
+            // Clients that merge fragments keep one header, so all fragments must have the same.
+            if was_fragmented {
+                break;
+            }
         }
         (told, false)
     }
@@ -298,14 +302,8 @@ impl Queue {
         self.state.lock().answers
     }
 
-    /// Takes the first message, of about `most` bytes of changes. `revision` gives the store's.
-    pub(super) fn take(
-        &self,
-        most: usize,
-        options: &WatchOptions,
-        counters: &Counters,
-        revision: impl Fn() -> i64,
-    ) -> Option<Taken> {
+    /// Takes the first message, of about `most` bytes of changes.
+    pub(super) fn take(&self, most: usize, options: &WatchOptions, counters: &Counters) -> Option<Taken> {
         let mut state = self.state.lock();
         let mut taken = Taken { message: WatchMessage::Closed, ended: None, wants_turn: false };
         if state.ending != Ending::Open {
@@ -317,10 +315,10 @@ impl Queue {
         if let Some(Item::Events { watcher, .. }) = state.items.front() {
             let watcher = Arc::clone(watcher);
             let (events, more) = state.take_events(&watcher, most, counters);
-            let last = events.last().map_or(0, WatchEvent::revision);
+            // Clients resume after this revision, so it must not be the store's, which may be ahead.
+            let revision = events.last().map_or(0, WatchEvent::revision);
             watcher.note_activity();
-            taken.message =
-                WatchMessage::Events { id: watcher.id, revision: revision().max(last), events, more };
+            taken.message = WatchMessage::Events { id: watcher.id, revision, events, more };
         } else {
             let item = state.items.pop_front()?;
             state.answers -= usize::from(item.is_answer());

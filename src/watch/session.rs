@@ -75,7 +75,8 @@ impl WatchSession {
 
     /// Asks for a [`WatchMessage::Progress`] for [`ALL_WATCHERS`]. It comes once
     /// everything that was committed here before this call has been told to all
-    /// watchers of the session; one message answers all calls that wait.
+    /// watchers of the session, and this node has reached the start revision of each.
+    /// One message answers all calls that wait.
     pub fn request_progress(&mut self) {
         self.hub.request_progress(&self.queue);
     }
@@ -97,7 +98,7 @@ impl WatchSession {
     pub fn try_next(&mut self) -> Option<WatchMessage> {
         let hub = &self.hub;
         let Taken { message, ended, wants_turn } =
-            self.queue.take(self.message_bytes, &hub.options, &hub.counters, || hub.history.revision())?;
+            self.queue.take(self.message_bytes, &hub.options, &hub.counters)?;
         if wants_turn {
             hub.stand_in_line(&self.queue);
         }

@@ -4,6 +4,7 @@
 mod behaviour;
 mod model;
 mod rates;
+mod resume_points;
 mod tasks;
 
 use std::collections::BTreeMap;

@@ -61,6 +61,8 @@ pub(super) struct Watcher {
     pub(super) with_previous: bool,
     pub(super) fragment: bool,
     pub(super) queue: Arc<Queue>,
+    /// The start revision that the client asked for; zero if none.
+    start: i64,
     next: AtomicI64,
     place: AtomicU8,
     /// Where the index has it among others of the same range.
@@ -90,6 +92,7 @@ impl Watcher {
             with_previous: request.with_previous,
             fragment: request.fragment,
             queue,
+            start: request.from.unwrap_or(0),
             next: AtomicI64::new(next),
             place: AtomicU8::new(Place::Unsynced as u8),
             position: AtomicUsize::new(0),
@@ -112,6 +115,12 @@ impl Watcher {
     /// this is a lower bound and dispatch's cursor is the other.
     pub(super) fn next(&self) -> i64 {
         self.next.load(Ordering::Relaxed)
+    }
+
+    /// Returns the lowest revision that may answer a progress request. A client resumes after that
+    /// answer, so a lower one would bring it events from before its start, or events that it has.
+    pub(super) fn min_progress(&self) -> i64 {
+        self.start.max(self.next() - 1)
     }
 
     pub(super) fn set_next(&self, next: i64) {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# etcd's own `grpc-proxy` in front of three nodes: keys, watches that it joins into one, leases, locks,
-# elections, a namespace and users.
+# etcd's own `grpc-proxy` in front of three nodes: keys, watches that it joins into one, backlogs of
+# events after a restart, leases, locks, elections, a namespace and users.
 #
 #   tests/etcd/grpc_proxy.sh BINARY
 #
@@ -81,6 +81,42 @@ watches() {
     until_true 'a watcher hears the past' has hello past
 }
 
+# has_events FILE COUNT: a watcher of backlog/ has received so many events.
+has_events() {
+    has '^backlog/' "$1" && (($(grep -c '^backlog/' "$ETCD_WORK/$1") >= $2))
+}
+
+# The proxy merges a watcher into a newer one as soon as a response header says that it has caught up, so
+# a header that is ahead of its events loses the rest of the backlog. etcd loses it beyond 1,000 revisions.
+backlogs() {
+    local total=2500 sizes=(900 2400) newest node size
+    if [[ $BINARY == etcd-* ]]; then sizes=(900); fi
+    # One key, backlog/k, in Base64. The query only makes curl repeat the request.
+    curl --silent --fail --noproxy '*' --parallel --parallel-max 32 --data '{"key":"YmFja2xvZy9r"}' \
+        "127.0.0.1:$BASE_PORT/v3/kv/put?[1-$total]" >/dev/null 2>&1
+    # After a restart the events come from disk, in several responses.
+    if [[ $BINARY != etcd-* ]]; then
+        for node in 0 1 2; do kill_kvorum proxied "$node"; done
+        for node in 0 1 2; do serve_kvorum proxied "$BINARY" "$BASE_PORT" "$node" --bcrypt-cost 4; done
+        until_true 'the nodes serve again' serves "$BASE_PORT" 3
+        until_true 'the proxy serves again' at "$PROXY" get nothing
+    fi
+    behind live "$PROXY" watch --prefix backlog/
+    until_true 'the live watcher has begun' hears_backlog
+    newest=$(at "$BASE_PORT" get nothing -w json | jq .header.revision)
+    for size in "${sizes[@]}"; do
+        behind "backlog-$size" "$PROXY" watch --prefix backlog/ --rev $((newest - size + 1))
+        until_true "a backlog of $size events arrives whole" has_events "backlog-$size" "$size" || {
+            say "$(grep -c '^backlog/' "$ETCD_WORK/backlog-$size") events arrived"
+            failed=1
+        }
+    done
+}
+
+hears_backlog() {
+    at "$BASE_PORT" put backlog/live v >/dev/null && has_events live 1
+}
+
 leases_and_locks() {
     local lease
     read -r _ lease _ < <(at "$PROXY" lease grant 600)
@@ -124,6 +160,7 @@ start_proxy "$PROXY"
 start_proxy "$NAMESPACED" --namespace team/
 keys
 watches
+backlogs
 leases_and_locks
 users
 if ((failed)); then show_logs proxied; fi

@@ -18,7 +18,7 @@ const SECRET: &str = "5f1d8c0b7a3e49d2b6c4e8f09a7d3b15";
 
 /// A node that requires a login: `root` and `bob`, who may read and write `b`, and `prom`, who may
 /// look at the whole. Each has its name as its password.
-fn guarded(change: impl FnOnce(&mut Config)) -> Node {
+pub(super) fn guarded(change: impl FnOnce(&mut Config)) -> Node {
     let node = Node::start_alone(NOWHERE, |config| {
         config.security.bcrypt_cost = 4;
         change(config);
@@ -45,12 +45,12 @@ fn guarded(change: impl FnOnce(&mut Config)) -> Node {
     node
 }
 
-fn with_token(node: &Node, token: &str) -> Caller {
+pub(super) fn with_token(node: &Node, token: &str) -> Caller {
     let token = Some(token.to_owned());
     node.replica.service.caller(Credentials { token, ..Credentials::default() })
 }
 
-fn with_names(node: &Node, names: &[&str], token: Option<&str>) -> Caller {
+pub(super) fn with_names(node: &Node, names: &[&str], token: Option<&str>) -> Caller {
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     let token = token.map(str::to_owned);
     node.replica.service.caller(Credentials {
@@ -75,7 +75,7 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Error>) -> AccessRefusal {
     }
 }
 
-fn log_in(node: &Node, name: &str, password: &str) -> Result<String, Error> {
+pub(super) fn log_in(node: &Node, name: &str, password: &str) -> Result<String, Error> {
     node.run(node.replica.service.log_in(name, password, None))
 }
 

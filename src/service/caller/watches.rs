@@ -159,8 +159,13 @@ impl Watches {
             return Some(message);
         }
         match message {
+            // It would be a resume point beyond the events that are withheld from a revoked watcher.
+            WatchMessage::Progress { id: ALL_WATCHERS, .. } => {
+                self.session.request_progress();
+                None
+            }
             WatchMessage::Events { id, .. } | WatchMessage::Progress { id, .. }
-                if id != ALL_WATCHERS && self.forbidden.contains_key(&id) =>
+                if self.forbidden.contains_key(&id) =>
             {
                 None
             }

@@ -52,7 +52,7 @@ async fn watchers_from_the_past_are_told_what_others_were_told_at_once() {
     assert!(told.len() > 500 && last - oldest > 50, "the log must hold enough to see");
     drop(live);
     assert_eq!(node.store.recent().bytes(), 0, "from here on all is read from disk");
-    for from in (oldest..=last).step_by(29).chain([oldest - 1, last, last + 1]) {
+    for from in (oldest..=last).step_by(29).chain([oldest - 1, last]) {
         let mut late = hub.session();
         late.create(all(from)).unwrap();
         let mut late_told = Vec::new();

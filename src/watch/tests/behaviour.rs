@@ -151,15 +151,16 @@ fn a_leap_of_the_revision_ends_watchers_of_what_was_before_it_and_no_others() {
     let messages = kinds(&drain(&mut session));
     let created = (0..4).map(|id| format!("created {id} at 2")).collect::<Vec<_>>();
     assert_eq!(messages[..4], created);
-    let mut ended = messages[4..messages.len() - 1].to_vec();
+    let mut ended = messages[4..].to_vec();
     ended.sort();
     assert_eq!(ended, [0, 1, 2].map(|id| format!("canceled {id}, compacted 101")));
-    assert_eq!(messages.last().unwrap(), "progress of -1: 101");
 
     session.create(WatchRequest { from: Some(101), ..one("a") }).unwrap();
     assert_eq!(fixture.put("a"), 102);
     fixture.settle();
-    assert_eq!(told(&drain(&mut session)), [(102, "a".to_owned()), (102, "a".to_owned())]);
+    let messages = drain(&mut session);
+    assert_eq!(told(&messages), [(102, "a".to_owned()), (102, "a".to_owned())]);
+    assert!(kinds(&messages).contains(&"progress of -1: 102".to_owned()));
 }
 
 #[test]
@@ -630,5 +631,5 @@ fn a_dropped_session_leaves_nothing_behind() {
     drop(session);
     fixture.settle();
     assert!(queue.upgrade().is_none());
-    assert_eq!(fixture.hub.registry.lock().sizes(), [0; 6]);
+    assert_eq!(fixture.hub.registry.lock().sizes(), [0; 7]);
 }

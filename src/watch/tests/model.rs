@@ -160,7 +160,7 @@ impl Client {
                     watcher.told.push((event.revision(), told));
                 }
                 let last = watcher.told.last().expect("there are changes").0;
-                assert!(revision >= last && revision <= state.revision());
+                assert_eq!(revision, last);
                 watcher.is_open = more;
                 let expected = watcher.up_to(state, last);
                 if more {
@@ -178,8 +178,8 @@ impl Client {
                     self.watchers.iter().filter(|(_, watcher)| watcher.is_created && !watcher.is_ended)
                 {
                     assert!(!watcher.is_open);
-                    let known = watcher.told.iter().filter(|(told, _)| *told <= revision).cloned();
-                    assert_eq!(known.collect::<Vec<_>>(), watcher.up_to(state, revision));
+                    assert!(revision >= watcher.request.from.unwrap_or(watcher.start - 1));
+                    assert_eq!(watcher.told, watcher.up_to(state, revision));
                 }
             }
             WatchMessage::Progress { id, revision } => {
@@ -317,6 +317,10 @@ impl World {
     /// Lets everything come to rest, and asks whether anybody misses anything.
     fn finish(mut self) {
         self.take(Step::EndTurn);
+        // Progress requests wait for watchers that start in the future.
+        for _ in 0..5 {
+            self.fixture.put("z");
+        }
         loop {
             self.fixture.settle();
             if (0..SESSIONS).map(|client| self.read(client, usize::MAX)).sum::<usize>() == 0 {
@@ -337,7 +341,7 @@ impl World {
         drop(state);
         assert_eq!(self.fixture.hub.counters.queue_bytes.load(Ordering::Relaxed), 0);
         self.clients.clear();
-        assert_eq!(self.fixture.hub.registry.lock().sizes(), [0; 6]);
+        assert_eq!(self.fixture.hub.registry.lock().sizes(), [0; 7]);
     }
 }
 
