@@ -771,16 +771,12 @@ impl Caller {
     /// As [`Self::check`].
     pub(super) async fn begin_watch(&self, keys: &KeyRange) -> Result<Author, Error> {
         let begun = self.begin(Request::Read(keys)).await;
-        let outcome = begun.as_ref().map_or_else(Error::code, |_| "OK");
-        self.note_watch(begun.as_ref().ok(), keys, outcome);
-        begun
-    }
-
-    /// Takes note of a watcher that was asked for.
-    pub(super) fn note_watch(&self, author: Option<&Author>, keys: &KeyRange, outcome: &'static str) {
         if let Some(visit) = &self.visit {
-            visit.note_opened(author, Request::Read(keys), outcome);
+            let outcome = begun.as_ref().map_or_else(Error::code, |_| "OK");
+            let author = begun.as_ref().ok().cloned().or_else(|| self.known());
+            visit.note_opened(author.as_ref(), Request::Read(keys), outcome);
         }
+        begun
     }
 
     /// Whether a write is allowed; answers who asks for it.

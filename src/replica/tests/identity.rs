@@ -61,7 +61,7 @@ pub(super) fn with_names(node: &Node, names: &[&str], token: Option<&str>) -> Ca
 }
 
 /// The options for signed tokens, whose key is in a file in `dir`.
-fn signing(dir: &Path) -> String {
+pub(super) fn signing(dir: &Path) -> String {
     let key = dir.join("key");
     std::fs::write(&key, "a secret").unwrap();
     format!("jwt,sign-method=HS256,priv-key={}", key.display())

@@ -1,8 +1,9 @@
 //! Watchers of a node that has authentication enabled.
 
-use super::identity::{guarded, with_names};
+use super::identity::{guarded, log_in, signing, with_names, with_token};
 use super::*;
-use crate::access::{AccessChange, Grant, ROOT, Right};
+use crate::access::{AccessChange, AccessRefusal, Grant, ROOT, Right};
+use crate::service::{NotWatched, Watches};
 use crate::watch::{CancelReason, WatchMessage, WatchRequest};
 
 fn key(name: &'static str) -> WatchRequest {
@@ -40,4 +41,37 @@ fn progress_follows_the_cancellation_of_a_watcher_whose_events_are_withheld() {
         "{first:?}"
     );
     assert!(matches!(node.run(watches.next()), WatchMessage::Progress { .. }));
+}
+
+/// Checks that a stream with one watcher of `b` cannot create another, and that the first continues.
+#[track_caller]
+fn assert_only_running_watcher_continues(node: &Node, mut watches: Watches, expected: AccessRefusal) {
+    let second = node.run(watches.create(WatchRequest { from: Some(1), ..key("b") }));
+    assert!(
+        matches!(second, Err(NotWatched::Failed(Error::Access(refusal))) if refusal == expected),
+        "{second:?}"
+    );
+    node.run(with_names(node, &[ROOT], None).write(Command::put("b", "v"))).unwrap();
+    assert!(matches!(node.run(watches.next()), WatchMessage::Created { id: 0, .. }));
+    assert!(matches!(node.run(watches.next()), WatchMessage::Events { id: 0, .. }));
+}
+
+#[test]
+fn expired_token_creates_no_watcher_on_an_open_stream() {
+    let node = guarded(|_| {});
+    let mut watches = with_token(&node, &log_in(&node, "bob", "bob").unwrap()).watches();
+    node.run(watches.create(key("b"))).unwrap();
+    node.replica.store.tokens().set_ttl(Duration::ZERO);
+    assert_only_running_watcher_continues(&node, watches, AccessRefusal::InvalidToken);
+}
+
+#[test]
+fn outdated_signed_token_creates_no_watcher_on_an_open_stream() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = guarded(|config| config.security.auth_token = signing(dir.path()));
+    let mut watches = with_token(&node, &log_in(&node, "bob", "bob").unwrap()).watches();
+    node.run(watches.create(key("b"))).unwrap();
+    let change = AccessChange::AddRole { name: "other".to_owned() };
+    node.run(with_names(&node, &[ROOT], None).change_access(change)).unwrap();
+    assert_only_running_watcher_continues(&node, watches, AccessRefusal::OldRevision);
 }

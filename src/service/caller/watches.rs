@@ -32,8 +32,7 @@ pub enum NotWatched {
 pub struct Watches {
     caller: Caller,
     session: WatchSession,
-    /// Who the caller was when the first watcher was created. A token that nobody uses ends, and
-    /// the watchers that it created go on.
+    /// The user that running watchers are authorized as. They outlive the token that created them.
     author: Option<Author>,
     /// Told when the rules have changed.
     rules: watch::Receiver<u64>,
@@ -62,24 +61,20 @@ impl Watches {
         Self { session: self.session.with_messages_of(bytes), ..self }
     }
 
-    /// Creates a watcher; see [`WatchSession::create`].
+    /// Creates a watcher; see [`WatchSession::create`]. Checks the caller's credentials each time, so
+    /// that an open stream does not extend the life of a token.
     ///
     /// # Errors
     /// When it is not allowed, or there is no place for it.
     pub async fn create(&mut self, request: WatchRequest) -> Result<i64, NotWatched> {
-        // Nobody had to say who it is as long as authentication was off.
-        if matches!(self.author, None | Some(Author::Anyone)) {
-            let author = self.caller.begin_watch(&request.keys).await?;
+        // Before the new watcher is authorized: a later change of permissions must apply to it too.
+        self.keep_rules();
+        let author = self.caller.begin_watch(&request.keys).await?;
+        let _place = self.caller.enter(CallKind::Watches, &author)?;
+        // While authentication is off every caller is anonymous, which must not replace a known user.
+        if self.author.is_none() || !matches!(author, Author::Anyone) {
             self.author = Some(author);
-        } else {
-            let refusal = self.why_forbidden(&request.keys);
-            let outcome = refusal.map_or("OK", AccessRefusal::code);
-            self.caller.note_watch(self.author.as_ref(), &request.keys, outcome);
-            if let Some(refusal) = refusal {
-                return Err(Error::Access(refusal).into());
-            }
         }
-        let _place = self.caller.enter(CallKind::Watches, self.author.as_ref().unwrap_or(&Author::Anyone))?;
         let created = self.session.create(request);
         if let Err(WatchRefusal::TooMany { .. }) = created {
             self.caller.service.gate.refusals.count(Bound::Streams, None);
