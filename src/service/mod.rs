@@ -92,8 +92,10 @@ impl Service {
         let usual = WatchOptions::default();
         let progress_interval = node.config.etcd.as_ref().and_then(|etcd| etcd.progress_interval);
         let progress_interval = progress_interval.unwrap_or(usual.progress_interval);
-        let watch =
-            WatchHub::start(node.store.clone(), WatchOptions { progress_interval, ..usual }, &node.runtime);
+        // etcd splits responses 512 KiB above `--max-request-bytes`, and clients size their buffers by that.
+        let message_bytes = usual.message_bytes.min(node.limits().max_value_bytes + (512 << 10));
+        let options = WatchOptions { progress_interval, message_bytes, ..usual };
+        let watch = WatchHub::start(node.store.clone(), options, &node.runtime);
         let members = Members::start(&consensus);
         let leases = Leases::start(&consensus, gate.refusals.clone());
         let backups = Backups::start(&members, gate.refusals.clone());

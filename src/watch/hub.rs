@@ -65,7 +65,7 @@ impl WatchHub {
 
     /// How many revisions wait for clients, each counted once for each watcher. Looks at every session.
     pub fn queued_revisions(&self) -> usize {
-        let queues: Vec<_> = self.hub.registry.lock().sessions.values().cloned().collect();
+        let queues: Vec<_> = self.hub.registry.lock().sessions.values().map(|session| Arc::clone(&session.queue)).collect();
         queues.iter().map(|queue| queue.revisions()).sum()
     }
 
@@ -107,6 +107,13 @@ pub(super) struct Hub {
     started: Instant,
 }
 
+/// An open session.
+struct Session {
+    queue: Arc<Queue>,
+    /// Number of its watchers that have not ended.
+    watchers: usize,
+}
+
 /// All watchers, each in exactly one place.
 pub(super) struct Registry {
     /// Dispatch's cursor: synced watchers were given everything up to here, and
@@ -120,7 +127,7 @@ pub(super) struct Registry {
     /// Unsynced watchers by session, the revision that each needs next, and number.
     pub(super) unsynced: BTreeMap<(u64, i64, u64), Arc<Watcher>>,
     /// Open sessions by number.
-    sessions: HashMap<u64, Arc<Queue>>,
+    sessions: HashMap<u64, Session>,
     /// Sessions that asked for progress, and the revision that they must have seen.
     awaiting: HashMap<u64, (Arc<Queue>, i64)>,
     /// Watchers that asked for progress, by when they may get it, and number.
@@ -174,6 +181,12 @@ impl Registry {
         self.due.remove(&(watcher.progress_due(), watcher.number));
         watcher.set_place(Place::Ended);
         self.watchers -= 1;
+        if let Some(session) = self.sessions.get_mut(&watcher.queue.number) {
+            session.watchers -= 1;
+            if session.watchers == 0 {
+                self.awaiting.remove(&watcher.queue.number);
+            }
+        }
         true
     }
 
@@ -221,7 +234,7 @@ impl Registry {
     }
 
     pub(super) fn any_session(&self) -> Arc<Queue> {
-        Arc::clone(self.sessions.values().next().expect("a session is open"))
+        Arc::clone(&self.sessions.values().next().expect("a session is open").queue)
     }
 
     /// What each part holds.
@@ -269,7 +282,7 @@ impl Hub {
     pub(super) fn open_session(&self) -> Arc<Queue> {
         let mut registry = self.registry.lock();
         let queue = Arc::new(Queue::new(registry.number()));
-        registry.sessions.insert(queue.number, Arc::clone(&queue));
+        registry.sessions.insert(queue.number, Session { queue: Arc::clone(&queue), watchers: 0 });
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
         if registry.is_closed {
             queue.close(&self.counters);
@@ -287,7 +300,6 @@ impl Hub {
         for watcher in watchers {
             registry.remove(watcher);
         }
-        registry.awaiting.remove(&queue.number);
         registry.sessions.remove(&queue.number);
         self.counters.sessions.store(registry.sessions.len(), Ordering::Relaxed);
         self.follow_while_watched(&registry, before);
@@ -306,6 +318,9 @@ impl Hub {
         }
         let before = registry.watchers;
         registry.watchers += 1;
+        if let Some(session) = registry.sessions.get_mut(&queue.number) {
+            session.watchers += 1;
+        }
         self.follow_while_watched(&registry, before);
         self.rest(&mut registry);
         // After the ring was told to keep what comes, and within the lock: dispatch
@@ -317,7 +332,7 @@ impl Hub {
         let from = if Mutant::WatchGap.is_awake() { from.map(|from| from.max(compacted)) } else { from };
         // The oldest revision is that of the empty store: no change made it.
         let next = from.map_or(revision.saturating_add(1), |from| from.max(OLDEST_REVISION + 1));
-        let watcher = Arc::new(Watcher::new(registry.number(), id, request, Arc::clone(queue), next));
+        let watcher = Arc::new(Watcher::new(registry.number(), id, request, Arc::clone(queue), next, compacted));
         queue.created(id, revision);
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());
@@ -351,6 +366,9 @@ impl Hub {
 
     pub(super) fn request_progress(&self, queue: &Arc<Queue>) {
         let mut registry = self.registry.lock();
+        if registry.sessions.get(&queue.number).is_none_or(|session| session.watchers == 0) {
+            return;
+        }
         let revision = self.history.revision();
         self.rest(&mut registry);
         registry.awaiting.insert(queue.number, (Arc::clone(queue), revision));
@@ -495,8 +513,8 @@ impl Hub {
     pub(super) fn close(&self) {
         let mut registry = self.registry.lock();
         registry.is_closed = true;
-        for queue in registry.sessions.values() {
-            queue.close(&self.counters);
+        for session in registry.sessions.values() {
+            session.queue.close(&self.counters);
         }
         self.closed.send_replace(true);
     }

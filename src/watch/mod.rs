@@ -163,7 +163,7 @@ pub enum WatchMessage {
         /// How far.
         revision: i64,
     },
-    /// The watcher is gone. Its last message.
+    /// The watcher is gone. Its last message, unless the client cancels a compacted watcher.
     Canceled {
         /// The watcher.
         id: i64,

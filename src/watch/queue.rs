@@ -19,8 +19,8 @@ use crate::mvcc::{Event, RevisionEvents};
 
 /// The size of each waiting item beside the changes that it shares.
 const ITEM_BYTES: usize = size_of::<Item>();
-/// The size of a change in a message beside its key and values, roughly.
-const EVENT_OVERHEAD: usize = 32;
+/// The most bytes that a record takes in a message beside its key and value.
+const EVENT_OVERHEAD: usize = 64;
 /// A queue that grew past this many items gives the memory back once it is empty.
 const KEPT_ITEMS: usize = 64;
 
@@ -60,12 +60,13 @@ enum Item {
     Progress { watcher: Arc<Watcher>, revision: i64 },
     AllTold { revision: i64 },
     Canceled { watcher: Arc<Watcher>, revision: i64, reason: CancelReason },
+    Released { id: i64, revision: i64 },
 }
 
 impl Item {
     /// Whether it says that a watcher was created or ended.
     fn is_answer(&self) -> bool {
-        matches!(self, Self::Created { .. } | Self::Canceled { .. })
+        matches!(self, Self::Created { .. } | Self::Canceled { .. } | Self::Released { .. })
     }
 }
 
@@ -144,21 +145,22 @@ impl State {
             if !Arc::ptr_eq(next, watcher) {
                 break;
             }
-            let tell = |at| WatchEvent { of: Arc::clone(events), at, with_previous: watcher.with_previous };
+            let with_previous = watcher.with_previous(events.revision);
+            let tell = |at| WatchEvent { of: Arc::clone(events), at, with_previous };
             let wanted = events.events.iter().enumerate().skip(self.told);
             let wanted = wanted.filter(|(_, event)| watcher.wants_event(event));
             let may_split = told.is_empty() && watcher.fragment;
             if !told.is_empty() {
                 // No further than needed: a revision may have a million changes.
                 let within = |sum: usize, (_, event): (usize, &Event)| {
-                    Some(sum + message_bytes(watcher, event)).filter(|sum| *sum <= most)
+                    Some(sum + message_bytes(event, with_previous)).filter(|sum| *sum <= most)
                 };
                 if wanted.clone().try_fold(told_bytes, within).is_none() {
                     break;
                 }
             }
             for (at, event) in wanted {
-                let size = message_bytes(watcher, event);
+                let size = message_bytes(event, with_previous);
                 if may_split && !told.is_empty() && told_bytes + size > most {
                     self.told = at;
                     return (told, true);
@@ -187,10 +189,10 @@ fn within_all(more: usize, bytes: usize, options: &WatchOptions, counters: &Coun
     total.saturating_add(more) <= options.total_queue_bytes || bytes.saturating_add(more) <= share
 }
 
-/// What `event` adds to a message for `watcher`.
-fn message_bytes(watcher: &Watcher, event: &Event) -> usize {
+/// Returns the bytes that `event` adds to a message.
+fn message_bytes(event: &Event, with_previous: bool) -> usize {
     let value = event.record.as_ref().map_or(0, |record| record.value.len());
-    let previous = event.previous.as_ref().filter(|_| watcher.with_previous);
+    let previous = event.previous.as_ref().filter(|_| with_previous);
     let previous = previous.map_or(0, |record| EVENT_OVERHEAD + event.key.len() + record.value.len());
     EVENT_OVERHEAD + event.key.len() + value + previous
 }
@@ -241,6 +243,11 @@ impl Queue {
 
     pub(super) fn canceled(&self, watcher: Arc<Watcher>, revision: i64, reason: CancelReason) {
         self.answer(Item::Canceled { watcher, revision, reason });
+    }
+
+    /// Confirms the client's cancellation of a watcher that compaction had already ended.
+    pub(super) fn released(&self, id: i64, revision: i64) {
+        self.answer(Item::Released { id, revision });
     }
 
     /// Says that everything up to `revision` has been told.
@@ -333,6 +340,9 @@ impl Queue {
                     let id = watcher.id;
                     taken.ended = Some(watcher);
                     WatchMessage::Canceled { id, revision, reason }
+                }
+                Item::Released { id, revision } => {
+                    WatchMessage::Canceled { id, revision, reason: CancelReason::ByClient }
                 }
                 Item::Events { .. } => unreachable!("the branch above takes these"),
             };

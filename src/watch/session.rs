@@ -1,15 +1,18 @@
 //! One client's stream of watchers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
 use super::counters::count;
 use super::hub::Hub;
 use super::queue::{Queue, Taken};
-use super::watcher::{Place, Watcher};
+use super::watcher::Watcher;
 use super::{ALL_WATCHERS, WatchMessage, WatchRefusal, WatchRequest};
 use crate::keyspace::KeyRange;
+
+/// Most ids of compacted watchers that a session reserves; some clients never cancel them.
+const MAX_COMPACTED_IDS: usize = 1_024;
 
 /// The watchers of one stream or connection, and what they have to tell. Dropping
 /// it ends them.
@@ -20,6 +23,8 @@ pub struct WatchSession {
     hub: Arc<Hub>,
     queue: Arc<Queue>,
     watchers: HashMap<i64, Arc<Watcher>>,
+    /// Ids of watchers that compaction has ended. As in etcd, they are in use until the client cancels them.
+    compacted: BTreeSet<i64>,
     next_id: i64,
     /// Bytes of changes in a message, about.
     message_bytes: usize,
@@ -29,7 +34,7 @@ impl WatchSession {
     pub(super) fn new(hub: Arc<Hub>) -> Self {
         let queue = hub.open_session();
         let message_bytes = hub.options.message_bytes;
-        Self { hub, queue, watchers: HashMap::new(), next_id: 0, message_bytes }
+        Self { hub, queue, watchers: HashMap::new(), compacted: BTreeSet::new(), next_id: 0, message_bytes }
     }
 
     /// The same with messages that take no further revision after `bytes`, and are split there
@@ -58,8 +63,7 @@ impl WatchSession {
             Some(id) => id,
             None => self.unused_id(),
         };
-        // One that ended without the client's doing may still have to tell it so.
-        if self.watchers.get(&id).is_some_and(|watcher| !watcher.is(Place::Ended)) {
+        if self.is_in_use(id) {
             return Err(WatchRefusal::DuplicateId);
         }
         let watcher = self.hub.create(id, request, &self.queue)?;
@@ -68,15 +72,29 @@ impl WatchSession {
     }
 
     /// Ends a watcher; what waits for it is still told, and then
-    /// [`WatchMessage::Canceled`]. False if there is none, or it ended already.
+    /// [`WatchMessage::Canceled`], even if compaction had already ended it. False if the id is not in use.
     pub fn cancel(&mut self, id: i64) -> bool {
-        self.watchers.remove(&id).is_some_and(|watcher| self.hub.cancel(&watcher))
+        let was_in_use = self.is_in_use(id);
+        self.compacted.remove(&id);
+        let was_running = self.watchers.remove(&id).is_some_and(|watcher| self.hub.cancel(&watcher));
+        if was_in_use && !was_running {
+            self.queue.released(id, self.hub.history.revision());
+        }
+        was_in_use
+    }
+
+    /// Ends a watcher on the server's behalf. Exactly one [`WatchMessage::Canceled`] follows for each
+    /// id that [`Self::watched`] lists.
+    pub fn revoke(&mut self, id: i64) {
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.hub.cancel(&watcher);
+        }
     }
 
     /// Asks for a [`WatchMessage::Progress`] for [`ALL_WATCHERS`]. It comes once
     /// everything that was committed here before this call has been told to all
     /// watchers of the session, and this node has reached the start revision of each.
-    /// One message answers all calls that wait.
+    /// One message answers all calls that wait. A session without watchers gets none.
     pub fn request_progress(&mut self) {
         self.hub.request_progress(&self.queue);
     }
@@ -106,6 +124,10 @@ impl WatchSession {
             && self.watchers.get(&ended.id).is_some_and(|watcher| Arc::ptr_eq(watcher, &ended))
         {
             self.watchers.remove(&ended.id);
+            if self.compacted.len() >= MAX_COMPACTED_IDS {
+                self.compacted.pop_first();
+            }
+            self.compacted.insert(ended.id);
         }
         if let WatchMessage::Events { events, .. } = &message {
             count(&hub.counters.events, events.len());
@@ -133,8 +155,12 @@ impl WatchSession {
         self.watchers.is_empty()
     }
 
+    fn is_in_use(&self, id: i64) -> bool {
+        self.watchers.contains_key(&id) || self.compacted.contains(&id)
+    }
+
     fn unused_id(&mut self) -> i64 {
-        while self.watchers.contains_key(&self.next_id) || self.next_id == ALL_WATCHERS {
+        while self.is_in_use(self.next_id) || self.next_id == ALL_WATCHERS {
             self.next_id = self.next_id.wrapping_add(1);
         }
         let id = self.next_id;

@@ -2,6 +2,7 @@
 //! themselves, and but for the measurements none depends on how long anything takes.
 
 mod behaviour;
+mod etcd;
 mod model;
 mod rates;
 mod resume_points;

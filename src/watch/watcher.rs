@@ -58,7 +58,8 @@ pub(super) struct Watcher {
     pub(super) id: i64,
     pub(super) keys: KeyRange,
     wants: Kinds,
-    pub(super) with_previous: bool,
+    /// The revision after which its events include the previous record.
+    previous_after: i64,
     pub(super) fragment: bool,
     pub(super) queue: Arc<Queue>,
     /// The start revision that the client asked for; zero if none.
@@ -76,7 +77,8 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    pub(super) fn new(number: u64, id: i64, request: WatchRequest, queue: Arc<Queue>, next: i64) -> Self {
+    /// Creates a watcher that needs revision `next` first, in a store that is compacted at `compacted`.
+    pub(super) fn new(number: u64, id: i64, request: WatchRequest, queue: Arc<Queue>, next: i64, compacted: i64) -> Self {
         let mut wants = Kinds::of(ChangeKind::Put).with(Kinds::of(ChangeKind::Delete));
         if request.no_put {
             wants = wants.without(Kinds::of(ChangeKind::Put));
@@ -89,7 +91,8 @@ impl Watcher {
             id,
             keys: owned(request.keys),
             wants,
-            with_previous: request.with_previous,
+            // The cache of recent events may still hold a record that compaction has dropped.
+            previous_after: if request.with_previous { compacted } else { i64::MAX },
             fragment: request.fragment,
             queue,
             start: request.from.unwrap_or(0),
@@ -109,6 +112,11 @@ impl Watcher {
 
     pub(super) fn wants_event(&self, event: &Event) -> bool {
         self.wants(Kinds::of(event.kind)) && self.keys.contains(&event.key)
+    }
+
+    /// Returns whether its events at `revision` include the previous record.
+    pub(super) fn with_previous(&self, revision: i64) -> bool {
+        revision > self.previous_after
     }
 
     /// The revision before which it has been given everything. While it is synced,

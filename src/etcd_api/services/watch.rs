@@ -235,6 +235,9 @@ fn too_long() -> Status {
 /// # Errors
 /// Why that can't be, in etcd's words.
 fn wish(request: pb::WatchCreateRequest) -> Result<WatchRequest, String> {
+    if request.start_revision < 0 {
+        return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
+    }
     // An empty key alone stands for the least that there can be.
     let is_nameless = request.key.is_empty() && request.range_end.is_empty();
     let key = if is_nameless { Bytes::from_static(b"\0") } else { request.key };
@@ -247,10 +250,7 @@ fn wish(request: pb::WatchCreateRequest) -> Result<WatchRequest, String> {
     let filters = |kind: FilterType| request.filters.contains(&kind.into());
     Ok(WatchRequest {
         keys,
-        from: match request.start_revision {
-            0 => None,
-            from => Some(from.max(1)),
-        },
+        from: Some(request.start_revision).filter(|from| *from != 0),
         with_previous: request.prev_kv,
         no_put: filters(FilterType::Noput),
         no_delete: filters(FilterType::Nodelete),

@@ -1,8 +1,9 @@
-//! Watchers of a node that has authentication enabled.
+//! Watchers of a whole node: their tokens, permissions and limits.
 
 use super::identity::{guarded, log_in, signing, with_names, with_token};
 use super::*;
 use crate::access::{AccessChange, AccessRefusal, Grant, ROOT, Right};
+use crate::command::{DeleteOp, Op, Txn};
 use crate::service::{NotWatched, Watches};
 use crate::watch::{CancelReason, WatchMessage, WatchRequest};
 
@@ -74,4 +75,21 @@ fn outdated_signed_token_creates_no_watcher_on_an_open_stream() {
     let change = AccessChange::AddRole { name: "other".to_owned() };
     node.run(with_names(&node, &[ROOT], None).change_access(change)).unwrap();
     assert_only_running_watcher_continues(&node, watches, AccessRefusal::OldRevision);
+}
+
+#[test]
+fn fragments_exceed_the_value_limit_by_at_most_512_kib() {
+    let node = Node::start_alone(NOWHERE, |config| config.limits.max_value_bytes = 200_000);
+    let caller = node.anyone();
+    for nth in 0..12 {
+        node.run(caller.write(Command::put(format!("k{nth}"), vec![0; 70_000]))).unwrap();
+    }
+    let mut watches = caller.watches();
+    let request = WatchRequest { with_previous: true, fragment: true, ..WatchRequest::of(KeyRange::all()) };
+    node.run(watches.create(request)).unwrap();
+    let delete = Op::Delete(DeleteOp { keys: KeyRange::all(), want_previous: false });
+    node.run(caller.txn(Txn::of(delete), None, Consistency::Linearizable)).unwrap();
+    node.run(watches.next());
+    let WatchMessage::Events { events, more, .. } = node.run(watches.next()) else { panic!("no events") };
+    assert_eq!((events.len(), more), (10, true));
 }

@@ -142,9 +142,8 @@ impl Watches {
         let ended = self.session.watched().filter_map(|(id, keys)| Some((id, self.why_forbidden(keys)?)));
         let ended: Vec<_> = ended.collect();
         for (id, refusal) in ended {
-            if self.session.cancel(id) {
-                self.forbidden.insert(id, refusal);
-            }
+            self.session.revoke(id);
+            self.forbidden.insert(id, refusal);
         }
     }
 

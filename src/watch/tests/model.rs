@@ -2,7 +2,7 @@
 //! each watcher should have been told: exactly the changes of its range, once, in
 //! order, and those of one revision together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
@@ -87,6 +87,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct Expected {
     request: WatchRequest,
     start: i64,
+    /// The compacted revision when it was created.
+    compacted: i64,
     is_created: bool,
     told: Vec<(i64, Event)>,
     /// Whether the last message's revision goes on.
@@ -109,7 +111,7 @@ impl Expected {
         let all = all.flat_map(|events| events.events.iter().map(|event| (events.revision, event.clone())));
         let wanted = all.filter(|(revision, event)| self.wants(*revision, event));
         let shown = |(revision, mut event): (i64, Event)| {
-            event.previous = event.previous.filter(|_| self.request.with_previous);
+            event.previous = event.previous.filter(|_| self.request.with_previous && revision > self.compacted);
             (revision, event)
         };
         wanted.map(shown).collect()
@@ -123,11 +125,13 @@ struct Client {
     asked: Vec<i64>,
     questions: usize,
     answers: usize,
+    /// Ids for which it has been told `compacted`, and has not read a later message.
+    compacted: BTreeSet<i64>,
 }
 
 impl Client {
     fn new(fixture: &Fixture) -> Self {
-        Self { session: fixture.session(), watchers: Vec::new(), asked: Vec::new(), questions: 0, answers: 0 }
+        Self { session: fixture.session(), watchers: Vec::new(), asked: Vec::new(), questions: 0, answers: 0, compacted: BTreeSet::new() }
     }
 
     /// The watcher that has the id now, or had it last.
@@ -188,13 +192,19 @@ impl Client {
                 assert!(revision + 1 >= watcher.start);
                 assert_eq!(watcher.told, watcher.up_to(state, revision));
             }
+            WatchMessage::Canceled { id, reason: CancelReason::ByClient, .. } if self.compacted.remove(&id) => {}
             WatchMessage::Canceled { id, reason, .. } => {
                 let watcher = self.watcher(id);
                 assert!(watcher.is_created && !watcher.is_open);
+                watcher.is_ended = true;
                 if let CancelReason::Compacted { compacted } = reason {
                     assert!(compacted <= state.compacted && watcher.start < compacted);
+                    self.compacted.insert(id);
                 }
-                watcher.is_ended = true;
+                // A progress request is dropped with the last watcher; those created since don't revive it.
+                if self.watchers.iter().all(|(_, watcher)| watcher.is_ended || !watcher.is_created) {
+                    self.asked.clear();
+                }
             }
             WatchMessage::Closed => panic!("the hub is open"),
         }
@@ -260,15 +270,19 @@ impl World {
                 let next = self.fixture.memory.state.lock().revision() + 1;
                 let from = asked.from.map(|from| next + from);
                 let request = WatchRequest { from, ..asked };
+                let compacted = self.fixture.memory.state.lock().compacted;
                 let client = &mut self.clients[session];
-                let is_used = |id| client.watchers.iter().any(|(other, it)| *other == id && !it.is_ended);
+                let is_used = |id| {
+                    client.compacted.contains(&id)
+                        || client.watchers.iter().any(|(other, it)| *other == id && !it.is_ended)
+                };
                 match client.session.create(request.clone()) {
                     Ok(given) => {
                         assert!(request.id.is_none_or(|id| id == given));
                         let start = from.unwrap_or(next).max(OLDEST_REVISION);
                         let (told, is_created) = (Vec::new(), false);
                         let expected =
-                            Expected { request, start, is_created, told, is_open: false, is_ended: false };
+                            Expected { request, start, compacted, is_created, told, is_open: false, is_ended: false };
                         client.watchers.push((given, expected));
                     }
                     Err(refusal) => {
@@ -285,7 +299,9 @@ impl World {
                 let client = &mut self.clients[session];
                 client.session.request_progress();
                 client.questions += 1;
-                client.asked.push(revision);
+                if client.watchers.iter().any(|(_, watcher)| !watcher.is_ended) {
+                    client.asked.push(revision);
+                }
             }
             Step::Wait => {
                 self.now_ms += 600_000;

@@ -48,7 +48,12 @@ fn zero_starts_after_now_and_asks_for_an_id() {
         wish(pb::WatchCreateRequest { start_revision, watch_id: -7, ..request("a", "") }).unwrap()
     };
     assert_eq!((from(5).from, from(5).id), (Some(5), Some(-7)));
-    assert_eq!(from(-5).from, Some(1));
+}
+
+#[test]
+fn negative_start_revision_is_rejected_as_compacted() {
+    let rejected = wish(pb::WatchCreateRequest { start_revision: -1, ..request("a", "") });
+    assert_eq!(rejected.unwrap_err(), "etcdserver: mvcc: required revision has been compacted");
 }
 
 #[test]
