@@ -19,6 +19,7 @@ mod forwarder;
 mod leadership;
 mod proposer;
 mod reads;
+mod refill;
 mod token_clock;
 mod vigil;
 mod write_queue;

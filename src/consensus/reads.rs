@@ -28,9 +28,7 @@ impl Consensus {
             Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
             Consistency::Local => {
                 self.counters.reads_local.increment();
-                if self.node.config.restored_plan().is_some() {
-                    self.node.refuse_if_empty()?;
-                }
+                self.wait_caught_up(deadline).await?;
                 self.readiness.refuse_if_removed()
             }
             Consistency::Linearizable | Consistency::Lease => {

@@ -25,7 +25,7 @@ use crate::error::Error;
 use crate::mvcc::{Meter, ReadError, Store};
 use crate::openraft_network::{Suffrage, Transport};
 use crate::raft_types::look_at;
-use crate::store::data_dir::DataDir;
+use crate::store::data_dir::{DataDir, LogPosition};
 use crate::store::{RocksLogStore, Space, StateMachineStore};
 use crate::tasks::Handle;
 use crate::{NodeId, Raft, TypeConfig};
@@ -130,14 +130,27 @@ impl LocalNode {
         Ok(initialized.await.map_err(|fatal| self.internal(fatal))? && !self.data.refounds())
     }
 
-    /// Refuses what would pass this node's state off as its cluster's while it has none of that yet.
-    pub(crate) fn refuse_if_empty(&self) -> Result<(), Error> {
-        if self.store.applied_index().load(Ordering::Acquire) > 0 {
+    /// Checks that this node's state may be served without asking the leader. It may be stale, but not
+    /// empty or half refilled: a node with an empty data directory can't know what its cluster holds.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] until the node has applied an entry, and all that it is refilled with.
+    pub(crate) fn ensure_caught_up(&self) -> Result<(), Error> {
+        let is_applied = |target| self.store.applied_log_id().map(LogPosition::from) >= Some(target);
+        let reason = if self.is_refilling_log() || !self.data.refill_target().is_none_or(is_applied) {
+            "is still receiving its data from the leader; use another node until it has caught up"
+        } else if self.store.applied_index().load(Ordering::Acquire) == 0 {
+            "has no data until its cluster has formed and sent it; use another node, or start all members"
+        } else {
             return Ok(());
-        }
-        Err(Error::unavailable(
-            "this node has no data until its cluster has formed and sent it; start all members",
-        ))
+        };
+        let reason = self.soundness.trouble().unwrap_or_else(|| format!("node {} {reason}", self.id()));
+        Err(Error::unavailable(reason))
+    }
+
+    /// Returns whether this node's log may still lack entries that the node once acknowledged.
+    pub(crate) fn is_refilling_log(&self) -> bool {
+        !self.data.refounds() && self.suffrage.may_vote().is_err()
     }
 
     /// False if others must not count on this node's data: it is damaged, or not yet all that the node once

@@ -1,5 +1,6 @@
 //! Nodes for tests: a replica without servers, on threads and in a folder of its own.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -74,6 +75,15 @@ impl Node {
         let founder = node.replica.service.caller(Credentials { token, ..Credentials::default() });
         node.run(founder.init(Vec::new())).unwrap();
         node
+    }
+
+    /// Makes an unreachable node the second voter of this node's cluster, which then has no quorum.
+    pub(crate) fn lose_quorum(&self) {
+        let raft = self.replica.raft.clone();
+        self.run(raft.add_learner(2, crate::Member { addr: NOWHERE.to_string() }, false)).unwrap();
+        // It never commits.
+        self.runtime.spawn(async move { raft.change_membership(BTreeSet::from([1, 2]), false).await });
+        eventually(|| self.replica.consensus.view().membership.voter_ids().count() == 2);
     }
 
     /// A caller who shows nothing of itself.

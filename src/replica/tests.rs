@@ -2,6 +2,7 @@
 
 mod crowd;
 mod identity;
+mod refill;
 mod settings;
 mod watches;
 
@@ -133,9 +134,8 @@ fn a_leader_that_restarts_leads_in_a_new_term() {
 
 #[test]
 fn a_node_without_a_majority_serves_local_reads_alone() {
-    let node = Node::start(NOWHERE, |_| {});
-    let members = [1, 2].map(|id| (id, crate::Member { addr: NOWHERE.to_string() }));
-    node.run(node.replica.raft.initialize(std::collections::BTreeMap::from(members))).unwrap();
+    let node = alone();
+    node.lose_quorum();
     let caller = node.anyone().within(Duration::from_millis(300));
     let all = || RangeRequest::of(KeyRange::all());
     for consistency in [Consistency::Linearizable, Consistency::Lease] {

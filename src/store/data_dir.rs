@@ -161,6 +161,8 @@ pub struct DataDir {
     root: PathBuf,
     node_id: NodeId,
     belonging: Mutex<Option<Belonging>>,
+    /// The last [`Belonging::catches_up_to`] that the log has reached since the directory was opened.
+    caught_up_to: Mutex<Option<LogPosition>>,
     /// Whether it was to be refounded when it was opened.
     refounds: bool,
     /// Whether its recovery had begun and not ended when it was opened.
@@ -235,6 +237,7 @@ impl DataDir {
             root: root.into(),
             node_id: identity.node_id,
             belonging: Mutex::new(belonging),
+            caught_up_to: Mutex::new(None),
             refounds: identity.refounds,
             recovers: identity.recovers,
             former: former_cluster(root),

@@ -63,6 +63,8 @@ mod readme;
 #[cfg(test)]
 mod reads;
 #[cfg(test)]
+mod refill;
+#[cfg(test)]
 mod replace;
 #[cfg(test)]
 mod restore;

@@ -126,12 +126,13 @@ fn a_header_tells_what_the_status_of_the_node_tells() {
 
 #[test]
 fn a_node_without_a_leader_gives_what_it_has_to_those_who_ask_for_that() {
-    let node = Node::start(NOWHERE, |config| config.limits.request_timeout = Duration::from_millis(50));
-    let refused = node.run(node.anyone().backup(Consistency::Linearizable));
+    let node = Node::start_alone(NOWHERE, |_| {});
+    node.lose_quorum();
+    let refused = node.run(node.anyone().within(Duration::from_millis(50)).backup(Consistency::Linearizable));
     assert!(refused.is_err(), "nobody knows whether it has all");
     let (_folder, path) = stored(&node, &node.anyone(), Consistency::Local);
     let Verified { header, bytes, is_proven } = kvorum_backup::verify(&path).unwrap();
-    assert_eq!((header.cluster_id.as_str(), header.revision), ("", 1));
+    assert_eq!((Some(header.cluster_id), header.revision), (node.replica.service.status().cluster_id, 1));
     assert!(bytes > 0 && is_proven);
 }
 

@@ -103,7 +103,7 @@ impl Watching {
     /// The next response, when there is one.
     ///
     /// # Errors
-    /// When the node stops, or the requests broke off.
+    /// When the node stops or is being refilled, or the requests broke off.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             let message = match &mut self.requests {
@@ -113,7 +113,7 @@ impl Watching {
                     request = requests.message() => {
                         match request? {
                             Some(request) => {
-                                if let Some(response) = self.answer(request).await {
+                                if let Some(response) = self.answer(request).await? {
                                     return Ok(response);
                                 }
                             }
@@ -139,15 +139,22 @@ impl Watching {
     }
 
     /// Carries a request out; answers what the hub will not tell.
-    async fn answer(&mut self, request: pb::WatchRequest) -> Option<pb::WatchResponse> {
-        match request.request_union? {
+    ///
+    /// # Errors
+    /// When the node is empty or being refilled.
+    async fn answer(&mut self, request: pb::WatchRequest) -> Result<Option<pb::WatchResponse>, Status> {
+        let Some(request) = request.request_union else { return Ok(None) };
+        Ok(match request {
             RequestUnion::CreateRequest(request) => {
+                // etcd's Go client gives up on a canceled watcher and on "no leader". After any other
+                // `Unavailable` it opens a new stream, on another node.
+                let unavailable = |error| Status::unavailable(format!("etcdserver: {error}"));
+                self.session.ensure_caught_up().await.map_err(unavailable)?;
                 let created = match wish(request) {
                     Ok(wish) => self.session.create(wish).await.map_err(|error| why_not(&error)),
                     Err(reason) => Err(reason),
                 };
-                let cancel_reason = created.err()?;
-                Some(pb::WatchResponse {
+                created.err().map(|cancel_reason| pb::WatchResponse {
                     header: Some(self.context.header_now()),
                     watch_id: NO_WATCHER,
                     created: true,
@@ -165,7 +172,7 @@ impl Watching {
                 self.session.request_progress();
                 None
             }
-        }
+        })
     }
 
     /// A response about a watcher, which says nothing yet.

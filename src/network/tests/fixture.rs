@@ -132,9 +132,11 @@ impl Fixture {
         Setup { has_cluster: false, limits, ..Setup::default() }.start()
     }
 
-    /// The same, whose requests have all the time that they need.
+    /// A member of a cluster that has lost its quorum. Its requests have all the time that they need.
     pub(super) fn leaderless_and_patient() -> Self {
-        Setup { has_cluster: false, ..Setup::default() }.start()
+        let fixture = Self::new();
+        fixture.node.lose_quorum();
+        fixture
     }
 
     /// A node with limits of its own.

@@ -241,7 +241,7 @@ fn watchers_take_no_place_of_a_request() {
 
 #[test]
 fn a_stream_ends_with_a_reason_when_the_node_has_had_no_leader_for_some_time() {
-    // As it never had one, it takes a moment to say so.
+    // It takes a moment to say so.
     let t = Fixture::leaderless_and_patient();
     let mut stream = Stream::open(&t, "/v1/watch?from_revision=1", &[]);
     assert_eq!(stream.next().unwrap().0, "created");

@@ -60,14 +60,14 @@ impl Caller {
     /// Takes a place for a snapshot of that node's state.
     ///
     /// # Errors
-    /// As [`Self::may_export`], [`Error::Conflict`] when the node has no data yet, and [`Error::Overloaded`]
-    /// when there is no place.
+    /// As [`Self::may_export`], [`Error::Conflict`] when the node is empty or being refilled, and
+    /// [`Error::Overloaded`] when there is no place.
     pub async fn etcd_export(&self) -> Result<EtcdExport, Error> {
         self.may_export().await?;
         // A job that keeps the newest snapshots would drop good ones for an empty one.
         // It is no `Unavailable`, which `etcdctl snapshot save` tries again for ever.
         let is_empty = |error: Error| Error::Conflict { code: "no_data_yet", message: error.to_string() };
-        self.service.node.refuse_if_empty().map_err(is_empty)?;
+        self.service.node.ensure_caught_up().map_err(is_empty)?;
         self.service.backups.etcd_export()
     }
 

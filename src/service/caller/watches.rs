@@ -65,8 +65,9 @@ impl Watches {
     /// that an open stream does not extend the life of a token.
     ///
     /// # Errors
-    /// When it is not allowed, or there is no place for it.
+    /// When it is not allowed, there is no place for it, or as [`Self::ensure_caught_up`].
     pub async fn create(&mut self, request: WatchRequest) -> Result<i64, NotWatched> {
+        self.ensure_caught_up().await?;
         // Before the new watcher is authorized: a later change of permissions must apply to it too.
         self.keep_rules();
         let author = self.caller.begin_watch(&request.keys).await?;
@@ -80,6 +81,15 @@ impl Watches {
             self.caller.service.gate.refusals.count(Bound::Streams, None);
         }
         Ok(created?)
+    }
+
+    /// Checks that this node can serve new watchers. One that is being refilled would replay old events as
+    /// new ones, and authorize them by old permissions.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] while the node is empty or being refilled.
+    pub async fn ensure_caught_up(&self) -> Result<(), Error> {
+        self.caller.service.consensus.wait_caught_up(self.caller.deadline()).await
     }
 
     fn why_forbidden(&self, keys: &KeyRange) -> Option<AccessRefusal> {

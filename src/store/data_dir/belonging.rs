@@ -114,10 +114,17 @@ impl DataDir {
         let mut belonging = self.belonging.lock();
         match *belonging {
             Some(mine) if mine.catches_up_to.is_some() => {
+                *self.caught_up_to.lock() = mine.catches_up_to;
                 self.write(&mut belonging, Belonging { catches_up_to: None, ..mine })
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Returns the position up to which the node is being refilled, or was last refilled since the
+    /// directory was opened. The log reaches it before the state machine does.
+    pub fn refill_target(&self) -> Option<LogPosition> {
+        self.belonging()?.catches_up_to.or_else(|| *self.caught_up_to.lock())
     }
 
     /// Leaves the cluster, as an empty folder would have it: the log is gone, and with it what the
