@@ -65,7 +65,8 @@ impl WatchHub {
 
     /// How many revisions wait for clients, each counted once for each watcher. Looks at every session.
     pub fn queued_revisions(&self) -> usize {
-        let queues: Vec<_> = self.hub.registry.lock().sessions.values().map(|session| Arc::clone(&session.queue)).collect();
+        let queues: Vec<_> =
+            self.hub.registry.lock().sessions.values().map(|session| Arc::clone(&session.queue)).collect();
         queues.iter().map(|queue| queue.revisions()).sum()
     }
 
@@ -332,7 +333,8 @@ impl Hub {
         let from = if Mutant::WatchGap.is_awake() { from.map(|from| from.max(compacted)) } else { from };
         // The oldest revision is that of the empty store: no change made it.
         let next = from.map_or(revision.saturating_add(1), |from| from.max(OLDEST_REVISION + 1));
-        let watcher = Arc::new(Watcher::new(registry.number(), id, request, Arc::clone(queue), next, compacted));
+        let watcher =
+            Arc::new(Watcher::new(registry.number(), id, request, Arc::clone(queue), next, compacted));
         queue.created(id, revision);
         if progress {
             self.schedule_progress(&mut registry, &watcher, self.now_ms());

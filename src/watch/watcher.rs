@@ -78,7 +78,14 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Creates a watcher that needs revision `next` first, in a store that is compacted at `compacted`.
-    pub(super) fn new(number: u64, id: i64, request: WatchRequest, queue: Arc<Queue>, next: i64, compacted: i64) -> Self {
+    pub(super) fn new(
+        number: u64,
+        id: i64,
+        request: WatchRequest,
+        queue: Arc<Queue>,
+        next: i64,
+        compacted: i64,
+    ) -> Self {
         let mut wants = Kinds::of(ChangeKind::Put).with(Kinds::of(ChangeKind::Delete));
         if request.no_put {
             wants = wants.without(Kinds::of(ChangeKind::Put));

@@ -45,7 +45,8 @@ async fn assert_rejects(cluster: &TestCluster, id: NodeId) {
     let range = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     assert_eq!(KvClient::new(channel.clone()).range(range).await.unwrap_err().code(), Code::Unavailable);
     MaintenanceClient::new(channel.clone()).snapshot(pb::SnapshotRequest {}).await.unwrap_err();
-    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key: "k".into(), ..Default::default() });
+    let create =
+        RequestUnion::CreateRequest(pb::WatchCreateRequest { key: "k".into(), ..Default::default() });
     let requests = futures_util::stream::iter([pb::WatchRequest { request_union: Some(create) }]);
     let mut responses = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     let status = responses.message().await.unwrap_err();

@@ -111,8 +111,9 @@ random_calls() {
 # Every node of Kvorum is killed once meanwhile.
 watch_promises() {
     local base=$((BASE_PORT + 280)) node kept=1 flags=()
-    # This very check finds that etcd tells progress too early before 3.5.8.
-    [[ $BINARY != etcd-* ]] || flags=(--no-progress)
+    # This very check finds that etcd tells progress too early before 3.5.8. Every etcd sends a backlog
+    # under headers that are ahead of its events.
+    [[ $BINARY != etcd-* ]] || flags=(--no-progress --exempt-backlog)
     start_cluster watched "$BINARY" "$base" 3 || return
     apart "$CONFORMANCE" watch --endpoints "$(endpoints "$base" 3)" --seconds 15 --seed "$SEED" "${flags[@]}"
     for node in 0 1 2; do

@@ -3,6 +3,10 @@
 //! The judge hears what the watcher asked and was told, in that order. It keeps what has been told and
 //! what has been promised, and every contradiction becomes a breach. It needs no server, and knows of a
 //! change only its key, its revision, and whether it equals another one.
+//!
+//! A *resume point* is a revision after which a client may watch again: the header of a complete event
+//! response, a progress notification, or `created` for a watch without a start revision. Every one is
+//! checked, whether or not the watcher resumed from it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,6 +38,10 @@ pub enum Promise {
     /// An event says what happened to a key that is watched. No promise of its own in etcd's words, but
     /// what all the others are worth.
     Faithful,
+    /// No event has a revision at or below an earlier resume point.
+    Monotonic,
+    /// A client that resumes from a resume point misses and repeats nothing.
+    Seamless,
 }
 
 /// A promise that was not kept.
@@ -75,6 +83,12 @@ struct Watch {
     whole: Option<i64>,
     /// The newest revision that progress named.
     bookmark: Option<i64>,
+    /// The resume point that came last.
+    resume_point: Option<i64>,
+    /// The highest resume point, including those of the streams that this one resumes.
+    high_water: Option<i64>,
+    /// The revision up to which the client wants no event again, because it has them or started later.
+    passed: Option<i64>,
 }
 
 impl<'a, C: Change> Judge<'a, C> {
@@ -84,20 +98,28 @@ impl<'a, C: Change> Judge<'a, C> {
     }
 
     /// The watcher asks for all from a revision on, or for all that comes. From there on it may be told
-    /// again what it was told before.
+    /// again what it was told before, unless it resumes from its last resume point.
     pub fn opened(&mut self, from: Option<i64>) {
         self.told.split_off(&(from.unwrap_or(i64::MIN), &[][..]));
-        self.watch = Watch { from, resumes: from.is_some(), next: from, ..Watch::default() };
+        let after = from.map(|from| from - 1);
+        let Watch { resume_point, high_water, passed, .. } = self.watch;
+        self.watch = Watch { from, resumes: from.is_some(), next: from, passed: after, ..Watch::default() };
+        if after.is_some() && after == resume_point {
+            self.watch = Watch { resume_point, high_water, passed, ..self.watch };
+        }
     }
 
     /// The server says at which revision it is as the watch begins.
     pub fn created(&mut self, revision: i64) {
+        if self.watch.from.is_none() {
+            self.resume_point(revision);
+        }
         self.watch.from.get_or_insert(revision + 1);
         self.watch.next.get_or_insert(revision + 1);
     }
 
-    /// A message with changes comes, or a `fragment` of one whose rest follows.
-    pub fn events(&mut self, events: &'a [C], fragment: bool) {
+    /// A message with changes comes, or a `fragment` of one whose rest follows. `revision` is its header's.
+    pub fn events(&mut self, events: &'a [C], revision: i64, fragment: bool) {
         for event in events {
             self.event(event);
         }
@@ -107,6 +129,7 @@ impl<'a, C: Change> Judge<'a, C> {
         } else {
             self.all_told(last, Promise::Reliable);
             self.watch.whole = Some(last);
+            self.resume_point(revision);
         }
     }
 
@@ -114,6 +137,7 @@ impl<'a, C: Change> Judge<'a, C> {
     pub fn progress(&mut self, revision: i64) {
         self.all_told(revision, Promise::Bookmarkable);
         self.watch.bookmark = self.watch.bookmark.max(Some(revision));
+        self.resume_point(revision);
     }
 
     /// The first revision that is not known to be told; `None` if the watcher asked for what comes and
@@ -135,9 +159,32 @@ impl<'a, C: Change> Judge<'a, C> {
         self.breaches.push(Breach { promise, change, text });
     }
 
+    /// Checks what a client would miss or repeat if it resumed after `revision`.
+    fn resume_point(&mut self, revision: i64) {
+        let Watch { first, last, high_water, passed, .. } = self.watch;
+        // A watch whose start is unknown owes everything from its first event on.
+        if let Some(checked) = passed.or(first.map(|first| first - 1)) {
+            let due = self.between(checked.saturating_add(1), revision);
+            if let Some(missed) = due.iter().find(|it| !self.told.contains(&(it.revision(), it.key()))) {
+                self.broken(Promise::Seamless, missed, &format!("is lost by resuming after {revision}"));
+            }
+        }
+        let passed = passed.max(last).unwrap_or(revision);
+        if let Some(old) = self.between(revision.saturating_add(1), passed).first() {
+            let how = format!("is sent on resuming after {revision}, to a client that has passed {passed}");
+            self.broken(Promise::Seamless, old, &how);
+        }
+        self.watch.resume_point = Some(revision);
+        self.watch.high_water = high_water.max(Some(revision));
+        self.watch.passed = Some(passed.max(revision));
+    }
+
     fn event(&mut self, event: &'a C) {
         let at = event.revision();
-        let Watch { from, last, whole, bookmark, .. } = self.watch;
+        let Watch { from, last, whole, bookmark, high_water, .. } = self.watch;
+        if let Some(point) = high_water.filter(|point| at <= *point) {
+            self.broken(Promise::Monotonic, event, &format!("is sent after resume point {point}"));
+        }
         if let Some(from) = from.filter(|from| at < *from) {
             self.broken(Promise::Resumable, event, &format!("is told to a watch from {from} on"));
         }

@@ -1,6 +1,6 @@
 //! A watcher of all keys that goes to another node whenever its own is gone.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,11 +22,19 @@ pub(crate) struct Watcher {
     pub(crate) notes: RefCell<Vec<WatchNote>>,
     /// The last revision of which it was told everything.
     seen: RefCell<i64>,
+    /// The last resume point. Like etcd's clients, the watcher believes one that goes back.
+    resume_point: Cell<i64>,
 }
 
 impl Watcher {
     pub(crate) fn new(cluster: Rc<Cluster>, dice: Dice) -> Rc<Self> {
-        Rc::new(Self { cluster, dice: RefCell::new(dice), notes: RefCell::default(), seen: RefCell::new(1) })
+        Rc::new(Self {
+            cluster,
+            dice: RefCell::new(dice),
+            notes: RefCell::default(),
+            seen: RefCell::new(1),
+            resume_point: Cell::new(1),
+        })
     }
 
     /// The last revision of which it was told everything.
@@ -60,7 +68,7 @@ impl Watcher {
     /// Watches at one node until it is gone, or for a while.
     async fn follow(&self, node: kvorum::NodeId) {
         let Some((scope, service)) = self.cluster.service(node) else { return };
-        let from = self.seen() + 1;
+        let from = self.resume_point.get() + 1;
         self.note(WatchNote::Opened { at: system::now(), node, from_revision: from });
         let (sender, mut receiver) = mpsc::channel(4);
         let mut watches = service.caller(self.cluster.operator()).watches();
@@ -72,6 +80,10 @@ impl Watcher {
             }
             loop {
                 let message = watches.next().await;
+                // First while a node that lags has not yet reached the start, then between events.
+                if matches!(message, WatchMessage::Created { .. } | WatchMessage::Events { .. }) {
+                    watches.request_progress();
+                }
                 if sender.send(message).await.is_err() {
                     return;
                 }
@@ -98,20 +110,25 @@ impl Watcher {
         let at = system::now();
         trace::note(|| format!("watcher: {message:?}"));
         match message {
-            WatchMessage::Created { .. } => true,
-            WatchMessage::Events { events, .. } => {
+            WatchMessage::Created { revision, .. } => {
+                self.note(WatchNote::Created { at, revision });
+                true
+            }
+            WatchMessage::Events { revision, events, .. } => {
                 let last = events.last().map_or(0, WatchEvent::revision);
                 let event = |event: &WatchEvent| Event {
                     key: String::from_utf8_lossy(event.key()).into_owned(),
                     mod_revision: event.revision(),
                     record: event.record().map(record),
                 };
-                self.note(WatchNote::Events { at, events: events.iter().map(event).collect() });
+                self.note(WatchNote::Events { at, revision, events: events.iter().map(event).collect() });
+                self.resume_point.set(revision);
                 *self.seen.borrow_mut() = last;
                 true
             }
             WatchMessage::Progress { revision, .. } => {
                 self.note(WatchNote::Progress { at, revision });
+                self.resume_point.set(revision);
                 true
             }
             WatchMessage::Canceled { reason, .. } => {

@@ -315,10 +315,19 @@ pub enum WatchNote {
         /// From where.
         from_revision: i64,
     },
+    /// The node confirmed the watch.
+    Created {
+        /// When.
+        at: Nanos,
+        /// The revision after which a watch without a start revision begins.
+        revision: i64,
+    },
     /// Changes that came together in one message.
     Events {
         /// When.
         at: Nanos,
+        /// The message's resume point: the revision in its header, or its id.
+        revision: i64,
         /// In the order in which they came.
         events: Vec<Event>,
     },

@@ -199,7 +199,8 @@ mod tests {
         ];
         let notes = vec![
             WatchNote::Opened { at: 1, node: 2, from_revision: 0 },
-            WatchNote::Events { at: 2, events },
+            WatchNote::Created { at: 1, revision: number },
+            WatchNote::Events { at: 2, revision: number, events },
             WatchNote::Progress { at: 3, revision: number },
             WatchNote::Compacted { at: 4, compact_revision: number },
             WatchNote::Lost { at: 5, reason: text.to_owned() },

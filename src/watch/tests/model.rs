@@ -111,7 +111,8 @@ impl Expected {
         let all = all.flat_map(|events| events.events.iter().map(|event| (events.revision, event.clone())));
         let wanted = all.filter(|(revision, event)| self.wants(*revision, event));
         let shown = |(revision, mut event): (i64, Event)| {
-            event.previous = event.previous.filter(|_| self.request.with_previous && revision > self.compacted);
+            event.previous =
+                event.previous.filter(|_| self.request.with_previous && revision > self.compacted);
             (revision, event)
         };
         wanted.map(shown).collect()
@@ -131,7 +132,14 @@ struct Client {
 
 impl Client {
     fn new(fixture: &Fixture) -> Self {
-        Self { session: fixture.session(), watchers: Vec::new(), asked: Vec::new(), questions: 0, answers: 0, compacted: BTreeSet::new() }
+        Self {
+            session: fixture.session(),
+            watchers: Vec::new(),
+            asked: Vec::new(),
+            questions: 0,
+            answers: 0,
+            compacted: BTreeSet::new(),
+        }
     }
 
     /// The watcher that has the id now, or had it last.
@@ -192,7 +200,8 @@ impl Client {
                 assert!(revision + 1 >= watcher.start);
                 assert_eq!(watcher.told, watcher.up_to(state, revision));
             }
-            WatchMessage::Canceled { id, reason: CancelReason::ByClient, .. } if self.compacted.remove(&id) => {}
+            WatchMessage::Canceled { id, reason: CancelReason::ByClient, .. }
+                if self.compacted.remove(&id) => {}
             WatchMessage::Canceled { id, reason, .. } => {
                 let watcher = self.watcher(id);
                 assert!(watcher.is_created && !watcher.is_open);
@@ -281,8 +290,15 @@ impl World {
                         assert!(request.id.is_none_or(|id| id == given));
                         let start = from.unwrap_or(next).max(OLDEST_REVISION);
                         let (told, is_created) = (Vec::new(), false);
-                        let expected =
-                            Expected { request, start, compacted, is_created, told, is_open: false, is_ended: false };
+                        let expected = Expected {
+                            request,
+                            start,
+                            compacted,
+                            is_created,
+                            told,
+                            is_open: false,
+                            is_ended: false,
+                        };
                         client.watchers.push((given, expected));
                     }
                     Err(refusal) => {

@@ -79,6 +79,8 @@ pub enum Message {
     },
     /// Changes.
     Events {
+        /// The revision in the header.
+        revision: i64,
         /// The changes, in the order in which they were told.
         events: Vec<Event>,
         /// True if this is a part of a message whose rest follows.
@@ -107,10 +109,22 @@ pub struct Watcher {
     pub from: Option<i64>,
     /// True if it asked for what was there before.
     pub with_previous: bool,
+    /// True if the server is etcd, whose backlog responses are exempt from the rules of resume points.
+    pub exempts_backlog: bool,
     /// The messages to it.
     pub messages: Vec<Message>,
     /// Through which revision everything must have been told in the end.
     pub until: Option<i64>,
+}
+
+impl Watcher {
+    /// Returns the resume point of a complete event response whose header has `revision`.
+    ///
+    /// etcd stamps a backlog response with the store's revision, even if more of the backlog follows. Only
+    /// these responses are ahead of their last event.
+    pub fn resume_point(&self, revision: i64, events: &[Event]) -> i64 {
+        events.last().filter(|_| self.exempts_backlog).map_or(revision, |last| revision.min(last.revision))
+    }
 }
 
 /// Everything that happened to the store, by revision.

@@ -2,7 +2,8 @@
 //! what each node says happened.
 //!
 //! The caller may kill and start nodes meanwhile: writers and watchers go on with another
-//! node, as a client does. All nodes must run again when the time is over.
+//! node, as a client does. All nodes must run again when the time is over. Most watchers also change
+//! nodes on their own, and always resume after their last resume point.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -37,6 +38,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often watchers ask how far they are.
 const PROGRESS: Duration = Duration::from_millis(300);
 
+/// How long a watcher stays with one node, times its number modulo 5. Zero is until the node fails.
+const STAY: Duration = Duration::from_millis(700);
+
 /// How long everything may take to be told after the last write.
 const SETTLE: Duration = Duration::from_secs(30);
 
@@ -64,6 +68,9 @@ pub struct Plan {
     /// Ask for no progress: etcd before 3.5.8 may tell it too early.
     #[arg(long)]
     pub no_progress: bool,
+    /// Take no header that is ahead of its events for a resume point: etcd sends these with a backlog.
+    #[arg(long)]
+    pub exempt_backlog: bool,
 }
 
 /// The results of an observation.
@@ -152,7 +159,7 @@ pub async fn observe(plan: &Plan) -> Result<Report, ServerError> {
     let (goal, reached) = watch::channel(None);
     let watchers: Vec<_> = (0..plan.watchers)
         .map(|number| {
-            let watcher = choose_watcher(&nodes, &mut dice, number, base);
+            let watcher = choose_watcher(&nodes, plan, &mut dice, number, base);
             tokio::spawn(follow(nodes.clone(), !plan.no_progress, watcher, number, reached.clone()))
         })
         .collect();
@@ -308,18 +315,21 @@ async fn write_last(nodes: &Nodes, plan: &Plan, writes: &Arc<Mutex<Vec<Write>>>)
 
 // ---- watchers ----
 
-fn choose_watcher(nodes: &Nodes, dice: &mut Dice, number: usize, base: i64) -> Watcher {
+fn choose_watcher(nodes: &Nodes, plan: &Plan, dice: &mut Dice, number: usize, base: i64) -> Watcher {
     let first = dice.below(KEYS);
     let keys = match number % 3 {
         0 => nodes.all(),
         1 => Keys { key: nodes.key(first), end: Bytes::new() },
         _ => Keys { key: nodes.key(first), end: nodes.all().end },
     };
+    // To a watcher that starts in the future, every node looks like one that lags.
+    let ahead = if dice.chance(50) { 0 } else { dice.below(300) as i64 };
     Watcher {
         name: format!("watcher {number} of {keys:?}"),
         keys,
-        from: dice.chance(50).then_some(base + 1),
+        from: dice.chance(50).then_some(base + 1 + ahead),
         with_previous: dice.chance(50),
+        exempts_backlog: plan.exempt_backlog,
         messages: Vec::new(),
         until: None,
     }
@@ -355,6 +365,8 @@ struct Cursor {
     kept: usize,
     /// When it asks how far it is.
     asks: Instant,
+    /// When it moves to another node, if it does.
+    moves: Option<Instant>,
 }
 
 /// The last revision that is to be told, and until when.
@@ -382,7 +394,8 @@ async fn follow(
     number: usize,
     mut goal: watch::Receiver<Option<Goal>>,
 ) -> Watcher {
-    let mut cursor = Cursor { next: watcher.from, kept: 0, asks: Instant::now() + PROGRESS };
+    let mut cursor = Cursor { next: watcher.from, kept: 0, asks: Instant::now(), moves: None };
+    let stay = STAY * (number % 5) as u32;
     let mut at = number;
     loop {
         let request = pb::WatchCreateRequest {
@@ -397,6 +410,9 @@ async fn follow(
         if (cursor.next.is_some() || is_current(nodes.kv(at)).await)
             && let Ok(mut stream) = open(nodes.channel(at), request, number.is_multiple_of(2)).await
         {
+            // At once, while a node that lags has not yet reached the watcher's start.
+            cursor.asks = Instant::now();
+            cursor.moves = (!stay.is_zero()).then(|| Instant::now() + stay);
             while listen(&mut stream, &mut watcher, &mut cursor, progress, &mut goal).await {}
         }
         if cursor.is_done(*goal.borrow()) {
@@ -426,12 +442,14 @@ async fn listen(
     if cursor.is_done(reached) {
         return false;
     }
+    let moves = cursor.moves.filter(|_| reached.is_none());
     tokio::select! {
         told = stream.told.message() => match told {
             Ok(Some(message)) => note(&message, watcher, cursor),
             Ok(None) | Err(_) => false,
         },
         changed = goal.changed() => changed.is_ok(),
+        () = sleep_until(moves.unwrap_or(cursor.asks)), if moves.is_some() => false,
         () = sleep_until(reached.map_or(cursor.asks, |(_, end)| end)), if reached.is_some() => true,
         () = sleep_until(cursor.asks), if progress => {
             cursor.asks = Instant::now() + PROGRESS;
@@ -450,15 +468,19 @@ fn note(message: &pb::WatchResponse, watcher: &mut Watcher, cursor: &mut Cursor)
     }
     let revision = message.header.as_ref().map_or(0, |header| header.revision);
     let events: Vec<_> = message.events.iter().map(Event::from_proto).collect();
-    let (told, next) = match events.last().map(|event| event.revision) {
-        _ if message.created => (Message::Created { revision }, cursor.next.unwrap_or(revision + 1)),
-        None => (Message::Progress { revision }, revision + 1),
-        Some(last) => (Message::Events { events, fragment: message.fragment }, last + 1),
+    let (told, next) = if message.created {
+        (Message::Created { revision }, cursor.next.unwrap_or(revision + 1))
+    } else if events.is_empty() {
+        (Message::Progress { revision }, revision + 1)
+    } else {
+        let next = watcher.resume_point(revision, &events) + 1;
+        (Message::Events { revision, events, fragment: message.fragment }, next)
     };
     let is_whole = !matches!(told, Message::Events { fragment: true, .. });
     watcher.messages.push(told);
     if is_whole {
-        cursor.next = cursor.next.max(Some(next));
+        // Like etcd's clients, the watcher believes a resume point that goes back.
+        cursor.next = Some(next);
         cursor.kept = watcher.messages.len();
     }
     true

@@ -40,7 +40,9 @@ pub fn check(truth: &Truth, watcher: &Watcher) -> Vec<Violation> {
     for message in &watcher.messages {
         match message {
             Message::Created { revision } => judge.created(*revision),
-            Message::Events { events, fragment } => judge.events(events, *fragment),
+            Message::Events { revision, events, fragment } => {
+                judge.events(events, watcher.resume_point(*revision, events), *fragment);
+            }
             Message::Progress { revision } => judge.progress(*revision),
             Message::Resumed { from } => judge.opened(Some(*from)),
         }

@@ -33,23 +33,41 @@ fn truth() -> Truth {
 }
 
 fn events(events: &[Event]) -> Message {
-    Message::Events { events: events.to_vec(), fragment: false }
+    with_header(events[events.len() - 1].revision, events)
+}
+
+fn with_header(revision: i64, events: &[Event]) -> Message {
+    Message::Events { revision, events: events.to_vec(), fragment: false }
 }
 
 fn fragment(events: &[Event]) -> Message {
-    Message::Events { events: events.to_vec(), fragment: true }
+    Message::Events { revision: events[events.len() - 1].revision, events: events.to_vec(), fragment: true }
 }
 
 fn watcher(from: Option<i64>, messages: Vec<Message>) -> Watcher {
     let keys = Keys { key: Bytes::from_static(b"a"), end: Bytes::from_static(b"c") };
-    Watcher { name: "w".into(), keys, from, with_previous: false, messages, until: None }
+    Watcher {
+        name: "w".into(),
+        keys,
+        from,
+        with_previous: false,
+        exempts_backlog: false,
+        messages,
+        until: None,
+    }
+}
+
+/// Returns the violated promises: the rules of resume points, or all others.
+fn violated(watcher: &Watcher, of_resume_points: bool) -> Vec<Promise> {
+    let mut promises: Vec<_> =
+        check(&truth(), watcher).into_iter().map(|violation| violation.promise).collect();
+    promises.retain(|promise| matches!(promise, Promise::Monotonic | Promise::Seamless) == of_resume_points);
+    promises.dedup();
+    promises
 }
 
 fn broken(watcher: &Watcher) -> Vec<Promise> {
-    let mut promises: Vec<_> =
-        check(&truth(), watcher).into_iter().map(|violation| violation.promise).collect();
-    promises.dedup();
-    promises
+    violated(watcher, false)
 }
 
 fn created() -> Message {
@@ -161,6 +179,46 @@ fn progress_before_or_after_its_events_is_not_bookmarkable() {
         vec![created(), Message::Progress { revision: 2 }, events(&[put("a", 2), put("b", 3)])],
     );
     assert_eq!(broken(&late), [Promise::Bookmarkable]);
+}
+
+#[test]
+fn header_ahead_of_the_backlog_violates_both_resume_rules_unless_exempt() {
+    let messages = vec![created(), with_header(9, &[put("a", 2)]), with_header(9, &[put("b", 3)])];
+    let history = watcher(Some(2), messages);
+    assert_eq!(violated(&history, true), [Promise::Seamless, Promise::Monotonic]);
+    assert_eq!(broken(&history), [], "the events alone are right");
+    assert_eq!(check(&truth(), &Watcher { exempts_backlog: true, ..history }), []);
+}
+
+#[test]
+fn header_behind_its_events_repeats_them_on_resumption() {
+    let history = watcher(Some(2), vec![created(), with_header(2, &[put("a", 2), put("b", 3)])]);
+    assert_eq!(violated(&history, true), [Promise::Seamless]);
+    assert_eq!(violated(&Watcher { exempts_backlog: true, ..history }, true), [Promise::Seamless]);
+}
+
+#[test]
+fn progress_of_a_lagging_node_violates_both_resume_rules() {
+    let mut messages = vec![created(), events(&[put("a", 2), put("b", 3)])];
+    messages.extend([Message::Resumed { from: 4 }, created(), Message::Progress { revision: 2 }]);
+    assert_eq!(violated(&watcher(Some(2), messages.clone()), true), [Promise::Seamless]);
+    messages.extend([Message::Resumed { from: 3 }, created(), events(&[put("b", 3)])]);
+    let history = watcher(Some(2), messages);
+    assert_eq!(violated(&history, true), [Promise::Seamless, Promise::Monotonic]);
+    assert_eq!(broken(&history), [], "each stream alone is right");
+}
+
+#[test]
+fn created_is_a_resume_point_only_without_a_start_revision() {
+    let messages = vec![Message::Created { revision: 5 }, events(&[put("b", 5)])];
+    assert_eq!(violated(&watcher(None, messages.clone()), true), [Promise::Monotonic]);
+    assert_eq!(check(&truth(), &watcher(Some(5), messages)), []);
+}
+
+#[test]
+fn fragment_is_no_resume_point() {
+    let history = watcher(Some(6), vec![created(), fragment(&[put("a", 6)]), events(&[put("b", 6)])]);
+    assert_eq!(check(&truth(), &history), []);
 }
 
 #[test]

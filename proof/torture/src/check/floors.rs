@@ -103,11 +103,14 @@ fn moments(history: &History, last: i64) -> Vec<(Nanos, Moment)> {
     for watch in &history.watches {
         for note in &watch.notes {
             let seen = match note {
-                WatchNote::Events { at, events } => {
+                WatchNote::Events { at, events, .. } => {
                     events.iter().map(|event| event.mod_revision).max().map(|revision| (*at, revision))
                 }
                 WatchNote::Progress { at, revision } => Some((*at, *revision)),
-                WatchNote::Opened { .. } | WatchNote::Compacted { .. } | WatchNote::Lost { .. } => None,
+                WatchNote::Opened { .. }
+                | WatchNote::Created { .. }
+                | WatchNote::Compacted { .. }
+                | WatchNote::Lost { .. } => None,
             };
             // A revision that is newer than everything is a problem of its own, told
             // elsewhere; it must not make one of every later answer.

@@ -86,7 +86,7 @@ fn is_of_a_lock(key: &str) -> bool {
 fn seen_gone(history: &History, truth: &Truth<'_>) -> HashMap<(i64, i64), Nanos> {
     let mut gone: HashMap<(i64, i64), Nanos> = HashMap::new();
     for note in history.watches.iter().flat_map(|watch| &watch.notes) {
-        let WatchNote::Events { at, events } = note else { continue };
+        let WatchNote::Events { at, events, .. } = note else { continue };
         for event in events.iter().filter(|event| event.record.is_none() && is_of_a_lock(&event.key)) {
             if let Some(record) = truth.record(&event.key, event.mod_revision.saturating_sub(1)) {
                 let first = gone.entry((record.create_revision, record.lease)).or_insert(*at);

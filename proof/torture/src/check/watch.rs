@@ -55,10 +55,11 @@ fn check_watcher(watch: &WatchLog, due: &[&Event], last: i64, verdict: &mut Verd
                 verdict.count("watch.opened", 1);
                 judge.opened(Some(*from_revision).filter(|from| *from > 0));
             }
-            WatchNote::Events { events, .. } => {
+            WatchNote::Created { revision, .. } => judge.created(*revision),
+            WatchNote::Events { revision, events, .. } => {
                 verdict.count("watch.messages", 1);
                 verdict.count("watch.events", events.len() as u64);
-                judge.events(events, false);
+                judge.events(events, *revision, false);
             }
             WatchNote::Progress { revision, .. } => {
                 verdict.count("watch.progress", 1);

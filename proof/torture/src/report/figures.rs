@@ -305,7 +305,7 @@ fn watchers(watches: &[WatchLog]) -> Vec<((bool, Way), [u64; 6])> {
                 }
                 WatchNote::Progress { .. } => *progress += 1,
                 WatchNote::Compacted { .. } => *compacted += 1,
-                WatchNote::Lost { .. } => {}
+                WatchNote::Created { .. } | WatchNote::Lost { .. } => {}
             }
         }
     }

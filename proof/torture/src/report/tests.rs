@@ -54,6 +54,7 @@ fn whole(text: &str) -> String {
         WatchNote::Opened { at: 0, node: 1, from_revision: 2 },
         WatchNote::Events {
             at: 1,
+            revision: 3,
             events: vec![Event { key: text.to_owned(), mod_revision: 3, record: None }],
         },
         WatchNote::Lost { at: 2, reason: text.to_owned() },

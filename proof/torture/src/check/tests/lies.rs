@@ -21,6 +21,7 @@ fn events(history: &mut History, watcher: usize) -> impl Iterator<Item = &mut Ve
     history.watches[watcher].notes.iter_mut().filter_map(|note| match note {
         WatchNote::Events { events, .. } => Some(events),
         WatchNote::Opened { .. }
+        | WatchNote::Created { .. }
         | WatchNote::Progress { .. }
         | WatchNote::Compacted { .. }
         | WatchNote::Lost { .. } => None,
@@ -254,7 +255,7 @@ fn lies_about_locks() {
         ("lock/malformed", |history| history.holdings[1].until = 400),
         ("lock/ended-early", |history| {
             for note in &mut history.watches[1].notes {
-                if let WatchNote::Events { at, events } = note
+                if let WatchNote::Events { at, events, .. } = note
                     && events.iter().any(|event| event.mod_revision == 11)
                 {
                     *at = 380;

@@ -268,8 +268,8 @@ pub(super) fn watch_notes(model: &Model, prefix: &str, from: i64, group: usize) 
             .filter(|event| event.mod_revision >= from && event.key.starts_with(prefix))
             .cloned()
             .collect();
-        if !events.is_empty() {
-            notes.push(WatchNote::Events { at, events });
+        if let Some(revision) = events.last().map(|event| event.mod_revision) {
+            notes.push(WatchNote::Events { at, revision, events });
         }
     }
     notes

@@ -5,10 +5,10 @@ use proptest::prelude::*;
 
 use super::check;
 use super::mutators::{
-    duplicate_revision, early_progress, failed_write, forge_event, forget_revision, lose_event, lost_key,
-    odd_node, old_fencing, other_value, overlapping_lock, reorder_messages, repeat_message, short_list,
-    split_revision, stale_read, stale_seed_read, swap_reads, time_travel, wrong_compare, wrong_delete,
-    wrong_total,
+    duplicate_revision, early_header, early_progress, failed_write, forge_event, forget_revision, lose_event,
+    lost_key, odd_node, old_fencing, other_value, overlapping_lock, reorder_messages, repeat_message,
+    short_list, split_revision, stale_read, stale_seed_read, swap_reads, time_travel, wrong_compare,
+    wrong_delete, wrong_total,
 };
 use super::simulated::simulate;
 use crate::history::History;
@@ -16,7 +16,7 @@ use crate::history::History;
 /// Tells a lie, or says that the history has no place for it.
 type Lie = fn(&mut History, &mut Dice) -> Option<()>;
 
-const LIES: [(&str, Lie); 22] = [
+const LIES: [(&str, Lie); 23] = [
     ("a revision that nobody saw", forget_revision),
     ("a read of the past", stale_read),
     ("reads that are swapped", swap_reads),
@@ -26,6 +26,7 @@ const LIES: [(&str, Lie); 22] = [
     ("a message told twice", repeat_message),
     ("a revision in two messages", split_revision),
     ("progress that comes too early", early_progress),
+    ("a header that is ahead of its events", early_header),
     ("an event of another record", forge_event),
     ("money that is made", wrong_total),
     ("a lock with two holders", overlapping_lock),

@@ -128,6 +128,7 @@ fn events(history: &mut History, (watch, place): (usize, usize)) -> Option<&mut 
     match history.watches.get_mut(watch)?.notes.get_mut(place)? {
         WatchNote::Events { events, .. } => Some(events),
         WatchNote::Opened { .. }
+        | WatchNote::Created { .. }
         | WatchNote::Progress { .. }
         | WatchNote::Compacted { .. }
         | WatchNote::Lost { .. } => None,
@@ -166,7 +167,8 @@ pub(super) fn split_revision(history: &mut History, dice: &mut Dice) -> Option<(
     }
     let (watch, place, inside) = pick(dice, choices)?;
     let rest = events(history, (watch, place))?.split_off(inside);
-    history.watches[watch].notes.insert(place + 1, WatchNote::Events { at: u64::MAX, events: rest });
+    let note = WatchNote::Events { at: u64::MAX, revision: rest.last()?.mod_revision, events: rest };
+    history.watches[watch].notes.insert(place + 1, note);
     Some(())
 }
 
@@ -175,6 +177,14 @@ pub(super) fn early_progress(history: &mut History, dice: &mut Dice) -> Option<(
     let next = events(history, (watch, place + 1))?.first()?.mod_revision;
     let note = WatchNote::Progress { at: u64::MAX, revision: next };
     history.watches[watch].notes.insert(place + 1, note);
+    Some(())
+}
+
+pub(super) fn early_header(history: &mut History, dice: &mut Dice) -> Option<()> {
+    let (watch, place) = pick(dice, followed(history))?;
+    let next = events(history, (watch, place + 1))?.first()?.mod_revision;
+    let WatchNote::Events { revision, .. } = &mut history.watches[watch].notes[place] else { return None };
+    *revision = next;
     Some(())
 }
 

@@ -324,8 +324,8 @@ fn watch(dice: &mut Dice, model: &Model, prefix: &str) -> Vec<WatchNote> {
             .collect();
         place = until;
         let last = place as i64 + 1;
-        if !events.is_empty() {
-            notes.push(WatchNote::Events { at: now, events });
+        if let Some(revision) = events.last().map(|event| event.mod_revision) {
+            notes.push(WatchNote::Events { at: now, revision, events });
         }
         if dice.chance(10) {
             notes.push(WatchNote::Progress { at: now, revision: last });

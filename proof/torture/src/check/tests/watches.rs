@@ -29,7 +29,17 @@ fn message(revisions: &[i64], only: &str) -> WatchNote {
         events.extend(of_revision.filter(|event| event.key.starts_with(only)).cloned());
     }
     assert!(!events.is_empty(), "nothing of {only:?} happened at {revisions:?}");
-    WatchNote::Events { at: 9_000_000_000, events }
+    WatchNote::Events { at: 9_000_000_000, revision: revisions[revisions.len() - 1], events }
+}
+
+/// Returns the changes of these revisions, in a message whose header has `revision`.
+fn with_header(revision: i64, revisions: &[i64], only: &str) -> WatchNote {
+    let WatchNote::Events { at, events, .. } = message(revisions, only) else { panic!("no events") };
+    WatchNote::Events { at, revision, events }
+}
+
+fn created(revision: i64) -> WatchNote {
+    WatchNote::Created { at: 0, revision }
 }
 
 fn with_watcher(prefix: &str, notes: Vec<WatchNote>) -> History {
@@ -50,6 +60,11 @@ fn promises_that_are_kept() {
         ("", vec![opened(2), compacted(3), opened(3), message(&[3], "")]),
         ("", vec![opened(2), message(&[2], ""), compacted(5), opened(5), message(&[5], "")]),
         ("nothing/", vec![opened(2), progress(15)]),
+        // A header may pass revisions that changed no watched key.
+        ("bank/", vec![opened(2), with_header(12, &[2], "bank/"), message(&[13], "bank/")]),
+        // `created` is a resume point only for a watch without a start revision.
+        ("", vec![opened(2), created(15), message(&[2], "")]),
+        ("", vec![opened(0), created(3), lost(), opened(4), created(1), message(&[4], "")]),
     ] {
         assert_sound(&with_watcher(prefix, notes));
     }
@@ -93,6 +108,19 @@ fn promises_that_are_broken() {
         ("watch/compacted", "", vec![opened(5), compacted(5)]),
         ("watch/compacted", "", vec![opened(2), message(&[2], ""), compacted(3)]),
         ("watch/compacted", "", vec![opened(2), compacted(17)]),
+        ("watch/monotonic", "", vec![opened(2), with_header(15, &[2], ""), message(&[3], "")]),
+        ("watch/monotonic", "", vec![opened(2), message(&[2], ""), progress(3), message(&[3], "")]),
+        ("watch/monotonic", "", vec![opened(0), created(3), message(&[3], "")]),
+        (
+            "watch/monotonic",
+            "",
+            vec![opened(2), message(&[2, 3], ""), progress(1), lost(), opened(2), message(&[2], "")],
+        ),
+        ("watch/seamless", "", vec![opened(2), with_header(15, &[2], "")]),
+        ("watch/seamless", "", vec![opened(2), with_header(2, &[2, 3], "")]),
+        ("watch/seamless", "", vec![opened(2), message(&[2, 3], ""), lost(), opened(4), progress(1)]),
+        ("watch/seamless", "", vec![opened(10), progress(4)]),
+        ("watch/seamless", "", vec![opened(0), created(3), message(&[5], "")]),
         ("watch/malformed", "", vec![message(&[2], "")]),
     ] {
         let verdict = check(&with_watcher(prefix, notes.clone()));

@@ -150,8 +150,8 @@ fn streams(notes: &[WatchNote]) -> Vec<Stream> {
         }
         let Some(stream) = streams.last_mut() else { continue };
         match note {
-            WatchNote::Opened { .. } => {}
-            WatchNote::Events { at, events } => {
+            WatchNote::Opened { .. } | WatchNote::Created { .. } => {}
+            WatchNote::Events { at, events, .. } => {
                 stream.told.extend(events.last().map(|event| (*at, event.mod_revision)));
             }
             WatchNote::Progress { at, revision } => stream.told.push((*at, *revision)),

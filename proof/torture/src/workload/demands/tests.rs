@@ -85,7 +85,7 @@ fn opened(at: Nanos, from_revision: i64) -> WatchNote {
 
 fn events(at: Nanos, mod_revision: i64) -> WatchNote {
     let event = Event { key: "reg/a".to_owned(), mod_revision, record: None };
-    WatchNote::Events { at: at * SECOND, events: vec![event] }
+    WatchNote::Events { at: at * SECOND, revision: event.mod_revision, events: vec![event] }
 }
 
 fn lost(at: Nanos) -> WatchNote {

@@ -1,8 +1,8 @@
 //! Watchers: some that see everything, and some that come and go.
 //!
-//! A watcher writes down what it is told and goes on at any node, behind what it saw last,
-//! whenever its stream breaks. One that is told nothing for a while leaves as well, because
-//! a node that stands still does not say so.
+//! A watcher writes down what it is told and goes on at any node, after its last resume point,
+//! whenever its stream breaks. Like etcd's clients, it believes a resume point that goes back.
+//! One that is told nothing for a while leaves as well, because a node that stands still does not say so.
 
 mod sse;
 mod stream;
@@ -115,7 +115,7 @@ pub(super) async fn glance(
     let Ok(mut stream) = stream::open(way, endpoint, wish, limit).await else { return };
     while let Ok(told) = timeout_at(end, stream.next()).await {
         match told {
-            Told::Events(events) => {
+            Told::Events(_, events) => {
                 events.into_iter().filter_map(|event| event.record).for_each(|record| tell(record.value));
             }
             Told::Created(_) | Told::Progress(_) => {}
@@ -230,6 +230,8 @@ impl Watcher {
             (None, false) => (SILENCE, self.dice.millis(100, 9_000)),
         };
         let moves = heard + stay;
+        // At once, while a node that lags has not yet reached the watcher's start.
+        stream.ask_progress();
         loop {
             if self.is_done() {
                 self.say_goodbye(stream).await;
@@ -282,22 +284,22 @@ impl Watcher {
     /// Writes down what was told; false if nothing more can come.
     fn note(&mut self, told: Told) -> bool {
         let at = self.shared.clock.now();
-        let goes_on = matches!(told, Told::Created(_) | Told::Events(_) | Told::Progress(_));
+        let goes_on = matches!(told, Told::Created(_) | Told::Events(..) | Told::Progress(_));
         match told {
             Told::Created(revision) => {
                 // Says where the stream begins, if that was not asked for.
                 self.next.get_or_insert(revision + 1);
+                self.log.notes.push(WatchNote::Created { at, revision });
                 return true;
             }
-            Told::Events(events) => {
+            Told::Events(revision, events) => {
                 self.told_something = true;
-                let last = events.last().map_or(0, |event| event.mod_revision);
-                self.next = self.next.max(Some(last + 1));
-                self.log.notes.push(WatchNote::Events { at, events });
+                self.next = Some(revision + 1);
+                self.log.notes.push(WatchNote::Events { at, revision, events });
             }
             Told::Progress(revision) => {
                 self.told_something = true;
-                self.next = self.next.max(Some(revision + 1));
+                self.next = Some(revision + 1);
                 self.log.notes.push(WatchNote::Progress { at, revision });
             }
             Told::Compacted(compact_revision) => {

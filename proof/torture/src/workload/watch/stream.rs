@@ -47,7 +47,8 @@ pub(in crate::workload) struct Wish {
 pub(super) enum Told {
     /// It begins behind this revision, if it was asked from now on.
     Created(i64),
-    Events(Vec<Event>),
+    /// The revision of the header or the id, and the events.
+    Events(i64, Vec<Event>),
     Progress(i64),
     Compacted(i64),
     /// It ended, and why.
@@ -195,7 +196,10 @@ fn of_grpc(message: &pb::WatchResponse) -> Told {
         return Told::Progress(revision);
     }
     let events: Option<Vec<_>> = message.events.iter().map(event_of_grpc).collect();
-    events.map_or_else(|| Told::Ended("strange event over gRPC".to_owned()), Told::Events)
+    events.map_or_else(
+        || Told::Ended("strange event over gRPC".to_owned()),
+        |events| Told::Events(revision, events),
+    )
 }
 
 fn event_of_grpc(event: &mvccpb::Event) -> Option<Event> {
@@ -216,7 +220,7 @@ fn of_http(message: &Message) -> Told {
         ("created" | "change" | "progress", Some(revision)) if message.id != revision.to_string() => None,
         ("created", Some(revision)) => Some(Told::Created(revision)),
         ("progress", Some(revision)) => Some(Told::Progress(revision)),
-        ("change", Some(revision)) => changes(&data, revision).map(Told::Events),
+        ("change", Some(revision)) => changes(&data, revision).map(|events| Told::Events(revision, events)),
         ("error", None) => Some(error(200, &data)),
         _ => None,
     };
@@ -275,7 +279,7 @@ mod tests {
         .await;
         let mut stream = open(Way::Http, &endpoint(server.addr()), &wish(9, true), LIMIT).await.ok().unwrap();
         assert_eq!(stream.next().await, Told::Created(8));
-        let Told::Events(events) = stream.next().await else { panic!("no events") };
+        let Told::Events(9, events) = stream.next().await else { panic!("no events") };
         assert_eq!(events.len(), 2);
         assert_eq!(
             events[0].record.as_ref().map(|record| (record.create_revision, record.version)),
@@ -319,7 +323,7 @@ mod tests {
             mvccpb::Event { r#type: mvccpb::event::EventType::Delete.into(), kv: Some(kv), prev_kv: None };
         let event = Event { key: "k".to_owned(), mod_revision: 7, record: None };
         let events = pb::WatchResponse { events: vec![delete], ..Default::default() };
-        assert_eq!(of(events), Told::Events(vec![event]));
+        assert_eq!(of(events), Told::Events(7, vec![event]));
         assert_eq!(over_grpc::range_of("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
         assert_eq!(over_grpc::range_of(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
     }
