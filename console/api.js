@@ -11,6 +11,8 @@ const [WAIT, SILENCE, RETURN] = [12_000, 40_000, 10_000];
 const LOGIN = 90_000;
 // OWN are the reads that a node can answer from its own data. While it does, a majority is looked for every MAJORITY.
 const [OWN, MAJORITY] = [/^\/v1\/(kv|txn|history|changes|leases|auth)\b/, 3_000];
+// The cluster remembers these errors under the idempotency key, so they also hold for a lost attempt.
+const REMEMBERED = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'answer_lost'];
 
 export const session = {
   // The origin of the page, and the id of its node once that is known.
@@ -79,7 +81,7 @@ function read(text) {
 
 // reach sends a request to the node that is called. If that is down, cut off, too old for the request, or has
 // forgotten the login, another is called from now on.
-async function reach(method, path, { at, signal, wait = WAIT, body, headers, as }, isRepeatable) {
+async function reach(method, path, { at, signal, wait = WAIT, body, headers, as, onLost }, isRepeatable) {
   const others = session.roams === false ? [] : session.others.map(({ origin }) => origin);
   // Another call may turn to another node meanwhile.
   const first = session.at;
@@ -108,6 +110,7 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as 
     } catch {
       if (signal?.aborted) return { code: 'canceled' };
       if (way === session.home) session.isHomeDown = true;
+      onLost?.();
     }
   }
   refused ??= older;
@@ -149,7 +152,7 @@ function isKnownNow(error, token, isChange) {
 // call asks a node, and gives `{ ok, status, data, error, headers }`, with an error `{ code, message, details }` for
 // `explain`. Options: `body`, an object for JSON, or bytes; `as`, which is `json`, `text`, `bytes` or `stream`; `reads`,
 // true for a POST that changes nothing; `headers`; `signal`; `wait`; `at`, the origin of a certain node; `quiet`, true if
-// nobody is to be asked to log in. Writes of keys carry an idempotency key, to be repeated safely.
+// nobody is to be asked to log in. Writes of keys carry an idempotency key and a stamp, to be retried safely.
 export async function call(method, path, options = {}) {
   const { reads = method === 'GET', as = 'json', quiet, signal, at } = options;
   if (!reads && !session.writing) return refusal('read_only');
@@ -160,11 +163,22 @@ export async function call(method, path, options = {}) {
   const body = options.body?.constructor === Object ? JSON.stringify(options.body) : options.body;
   comeHome();
   const mayBeOwn = reads && OWN.test(path);
+  // Once an attempt of a write is lost it may still execute, so the write must keep its stamp.
+  let [stamp, isAmbiguous, wasStale] = [];
+  const onLost = () => {
+    isAmbiguous = Boolean(once);
+  };
   for (;;) {
+    if (once && !isAmbiguous) {
+      const issued = await get('/v1/stamp', { signal, at, quiet: true });
+      if (['unreachable', 'canceled'].includes(issued.error?.code)) return issued;
+      stamp = issued.data?.stamp && { 'X-Kvorum-Stamp': issued.data.stamp };
+    }
     const [first, isOwn] = [session.at, mayBeOwn && session.isStale];
     const target = isOwn ? `${path}${path.includes('?') ? '&' : '?'}consistency=local` : path;
-    const { response, token, code } = await reach(method, target, { ...options, headers, body }, reads || once);
-    if (!response) return refusal(code);
+    const request = { ...options, headers: { ...headers, ...stamp }, body, onLost };
+    const { response, token, code } = await reach(method, target, request, reads || stamp);
+    if (!response) return refusal(isAmbiguous && code !== 'canceled' ? 'lost' : code);
     const { ok, status } = response;
     let data = null;
     try {
@@ -195,6 +209,11 @@ export async function call(method, path, options = {}) {
       // A restarted node forgets tokens that others still know.
       const isKnown = token && (await get('/v1/status', { quiet: true })).ok;
       if (!(isKnown && at) && ((isKnown && session.at !== first) || await isKnownNow(error, token, !reads))) continue;
+    }
+    if (isAmbiguous && !REMEMBERED.includes(error.code)) return refusal('lost');
+    if (error.code === 'stale_stamp' && !wasStale) {
+      wasStale = true;
+      continue;
     }
     return { ok, status, data: null, error, headers: response.headers };
   }

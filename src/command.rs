@@ -36,7 +36,7 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// Every command begins with the level that it needs, and a cluster has one that all its
 /// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
 /// proposed, and where it is met in a log all the same, the node stops rather than diverge.
-pub const FEATURE_LEVEL: u8 = 5;
+pub const FEATURE_LEVEL: u8 = 6;
 /// The highest revision that revisions can be moved on to: half of what programs that read JSON
 /// keep exact, so that the other half is left for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
@@ -54,6 +54,9 @@ pub const CARD_LEVEL: u8 = 3;
 pub const PASS_LEVEL: u8 = 4;
 /// The level from which on members can move to another address.
 pub const MOVE_LEVEL: u8 = 5;
+/// The level from which idempotency keys may carry a stamp. As the first byte of a command it means that a
+/// stamp precedes the command, so no other form may use it.
+pub const STAMP_LEVEL: u8 = 6;
 
 /// What a write demands of the key before it happens (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -288,6 +291,10 @@ pub struct Idempotency {
     pub proposed_at_ms: u64,
     /// When the outcome may be forgotten, on the same clock.
     pub expires_at_ms: u64,
+    /// A log index that was applied before the first attempt of the write was sent. With it, the write is
+    /// rejected rather than executed twice once its token may have been forgotten.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<u64>,
 }
 
 /// What the log holds for the state machine.
@@ -337,7 +344,7 @@ impl Command {
         self
     }
 
-    /// The feature level that it needs.
+    /// The feature level that it needs, apart from its stamp.
     fn feature_level(&self) -> u8 {
         match self.author {
             Author::Anyone => self.write.traits().level,
@@ -348,6 +355,9 @@ impl Command {
     /// The bytes that go into the log.
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
+        if let Some(stamp) = self.idempotency.as_ref().and_then(|idempotency| idempotency.stamp) {
+            out.tag(STAMP_LEVEL).field(&stamp);
+        }
         let level = self.feature_level();
         out.push(level);
         if level >= NAMED_LEVEL {
@@ -428,12 +438,22 @@ impl Encode for Idempotency {
     }
 }
 
-fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> {
+/// Reads the stamp that precedes a command, if there is one.
+fn read_stamp(r: &mut Reader) -> Result<Option<u64>, DecodeError> {
+    if r.clone().u8("feature level")? != STAMP_LEVEL {
+        return Ok(None);
+    }
+    r.u8("feature level")?;
+    r.u64("stamp").map(Some)
+}
+
+fn read_idempotency(r: &mut Reader, stamp: Option<u64>) -> Result<Option<Idempotency>, DecodeError> {
     r.option("idempotency", |r| {
         Ok(Idempotency {
             token: r.bytes("idempotency token")?,
             proposed_at_ms: r.u64("proposal time")?,
             expires_at_ms: r.u64("expiry time")?,
+            stamp,
         })
     })
 }
@@ -452,7 +472,9 @@ fn read_origin(r: &mut Reader) -> Result<Author, DecodeError> {
 
 /// Reads all that stands before the write.
 fn read_head(r: &mut Reader) -> Result<Head, DecodeError> {
-    Ok(Head { author: read_origin(r)?, condition: read_condition(r)?, idempotency: read_idempotency(r)? })
+    let stamp = read_stamp(r)?;
+    let (author, condition) = (read_origin(r)?, read_condition(r)?);
+    Ok(Head { author, condition, idempotency: read_idempotency(r, stamp)? })
 }
 
 /// An encoded [`Command`], or several that share a log entry (`command/entry.rs`): what Openraft
@@ -475,31 +497,41 @@ impl Proposal {
 
     /// The feature level that the command needs.
     pub fn feature_level(&self) -> u8 {
-        self.0.first().copied().unwrap_or_default()
+        let first = |bytes: &[u8]| bytes.first().copied().unwrap_or_default();
+        first(&self.0).max(first(self.unstamped()))
     }
 
-    /// Identifies what the command asks for and who did, apart from its token and times. By the
+    /// Returns the bytes that the command would have without a stamp.
+    fn unstamped(&self) -> &[u8] {
+        match self.0.split_first() {
+            Some((&STAMP_LEVEL, rest)) => rest.get(size_of::<u64>()..).unwrap_or_default(),
+            Some(_) | None => &self.0,
+        }
+    }
+
+    /// Identifies what the command asks for and who did, apart from its token, times and stamp. By the
     /// bytes in the log: they are the same for all replicas, whatever each release would write.
     pub fn fingerprint(&self) -> u64 {
-        let mut r = Reader::new(self.0.clone());
-        let read = |r: &Reader| self.0.len() - r.remaining();
+        let bytes = self.0.slice_ref(self.unstamped());
+        let mut r = Reader::new(bytes.clone());
+        let read = |r: &Reader| bytes.len() - r.remaining();
         let origin = read_origin(&mut r);
         let begun = read(&r);
         let condition = origin.and_then(|author| Ok((author, read_condition(&mut r)?)));
         let condition_end = read(&r);
-        let token = condition.and_then(|(author, _)| Ok((author, read_idempotency(&mut r)?)));
+        let token = condition.and_then(|(author, _)| Ok((author, read_idempotency(&mut r, None)?)));
         // What does not decode is never carried out.
         let (author, behind) = match token {
-            Ok((author, _)) => (author, self.0.slice(read(&r)..)),
+            Ok((author, _)) => (author, bytes.slice(read(&r)..)),
             Err(_) => (Author::Anyone, Bytes::new()),
         };
         let before = match author {
-            Author::Anyone => self.0.slice(..condition_end),
+            Author::Anyone => bytes.slice(..condition_end),
             // The rules may change before the same is asked for again.
             Author::Operator | Author::User { .. } => {
-                let mut before = self.0.slice(..1).to_vec();
+                let mut before = bytes.slice(..1).to_vec();
                 before.field(&author.at_no_revision());
-                before.extend_from_slice(&self.0.slice(begun..condition_end));
+                before.extend_from_slice(&bytes.slice(begun..condition_end));
                 before.into()
             }
         };
@@ -525,7 +557,9 @@ impl Proposal {
     /// Reads the command; keys and values share the proposal's memory.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         let mut r = Reader::new(self.0.clone());
-        let level = r.clone().u8("feature level")?;
+        let mut unstamped = r.clone();
+        read_stamp(&mut unstamped)?;
+        let level = unstamped.u8("feature level")?;
         if !(FIRST_FEATURE_LEVEL..=FEATURE_LEVEL).contains(&level) {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }

@@ -308,6 +308,12 @@ pub enum Error {
     /// The idempotency key was used by another write.
     #[error("the idempotency key was already used for a different write; use a new one")]
     IdempotencyMismatch,
+    /// The write's stamp is too old or from another cluster. This attempt was not executed, but an earlier
+    /// one may have been.
+    #[error(
+        "the request's stamp is too old or from another cluster, and this attempt was not executed; retry with a new stamp only if no earlier attempt can have been executed"
+    )]
+    StaleStamp,
     /// The node or cluster is in a state in which the call makes no sense.
     #[error("{message}")]
     Conflict {
@@ -459,6 +465,7 @@ impl Error {
             Self::QuotaExceeded { .. } => "quota_exceeded",
             Self::Corrupt { .. } => "corrupt",
             Self::IdempotencyMismatch => "idempotency_mismatch",
+            Self::StaleStamp => "stale_stamp",
             Self::Conflict { code, .. } => code,
             Self::Compacted { .. } => "compacted",
             Self::FutureRevision { .. } => "future_revision",

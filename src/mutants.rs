@@ -21,6 +21,8 @@ pub enum Mutant {
     LeaderRestore,
     /// The first command after a restart is applied twice.
     ApplyTwice,
+    /// A write with a stale stamp is executed.
+    LateDuplicate,
     /// The vote is not written.
     ForgetVote,
     /// A watch from a compacted revision begins behind the gap.
@@ -41,11 +43,12 @@ pub enum Mutant {
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::AcknowledgeUnsynced,
         Self::ReadWithoutIndex,
         Self::LeaderRestore,
         Self::ApplyTwice,
+        Self::LateDuplicate,
         Self::ForgetVote,
         Self::WatchGap,
         Self::TornInstall,
@@ -63,6 +66,7 @@ impl Mutant {
             Self::ReadWithoutIndex => "read-without-index",
             Self::LeaderRestore => "leader-restore",
             Self::ApplyTwice => "apply-twice",
+            Self::LateDuplicate => "late-duplicate",
             Self::ForgetVote => "forget-vote",
             Self::WatchGap => "watch-gap",
             Self::TornInstall => "torn-install",

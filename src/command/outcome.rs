@@ -29,6 +29,9 @@ pub enum Rejection {
     /// The idempotency token was used by a different write.
     #[error("the idempotency key was used for a different write")]
     IdempotencyMismatch,
+    /// The idempotency token is unknown, and its stamp does not rule out that it was forgotten.
+    #[error("the stamp is older than a forgotten idempotency key, or was never issued")]
+    StaleStamp,
     /// The command does not decode on this release.
     #[error("the command cannot be decoded: {0}")]
     Undecodable(String),
@@ -331,6 +334,7 @@ impl Encode for Rejection {
             Self::QuotaExceeded { prefix, limit, bytes } => {
                 out.tag(23).field(prefix).field(limit).field(bytes)
             }
+            Self::StaleStamp => out.tag(24),
         };
     }
 }
@@ -360,6 +364,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
             limit: r.u64("limit")?,
             bytes: r.u64("bytes")?,
         },
+        24 => Rejection::StaleStamp,
         tag => return Err(DecodeError::UnknownTag { field: "outcome", tag }),
     })
 }

@@ -138,8 +138,13 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => quota_changes().prop_map(Write::Quota),
         1 => member_changes().prop_map(Write::Member),
     ];
-    let idempotency = proptest::option::of((bytes(), any::<u64>(), any::<u64>()).prop_map(
-        |(token, proposed_at_ms, expires_at_ms)| Idempotency { token, proposed_at_ms, expires_at_ms },
+    let idempotency = proptest::option::of((bytes(), any::<(u64, u64, Option<u64>)>()).prop_map(
+        |(token, (proposed_at_ms, expires_at_ms, stamp))| Idempotency {
+            token,
+            proposed_at_ms,
+            expires_at_ms,
+            stamp,
+        },
     ));
     let author = prop_oneof![
         4 => Just(Author::Anyone),
@@ -213,6 +218,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
     let rejection = prop_oneof![
         any::<i64>().prop_map(|mod_revision| Rejection::ConditionFailed { mod_revision }),
         Just(Rejection::IdempotencyMismatch),
+        Just(Rejection::StaleStamp),
         ".*".prop_map(Rejection::Undecodable),
         any::<i64>().prop_map(|id| Rejection::LeaseNotFound { id }),
         any::<i64>().prop_map(|id| Rejection::LeaseExists { id }),
@@ -268,7 +274,7 @@ proptest! {
             15 if proposal.as_bytes()[place + 1] == 3 => 5,
             15 => 3,
             // Builds with the levels above are in use, and refuse it where newer ones carry it out.
-            _ => 6,
+            _ => 7,
         };
         prop_assert_eq!(proposal.feature_level(), level);
     }
@@ -362,7 +368,8 @@ fn cards_of_members_are_sent_as_the_format_has_it() {
 #[test]
 fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
     let with = |token: &'static str, now: u64, command: Command| {
-        let idempotency = Idempotency { token: token.into(), proposed_at_ms: now, expires_at_ms: now + 9 };
+        let idempotency =
+            Idempotency { token: token.into(), proposed_at_ms: now, expires_at_ms: now + 9, stamp: None };
         Command { idempotency: Some(idempotency), ..command }.encode().fingerprint()
     };
     let put = || Command::put("k", "v");
@@ -392,4 +399,22 @@ fn transactions_are_nested_only_so_deep() {
         command(MAX_TXN_DEPTH + 1).encode().decode(),
         Err(DecodeError::TooDeep { field: "nested transaction", limit: MAX_TXN_DEPTH })
     );
+}
+
+#[test]
+fn stamp_precedes_the_unchanged_command_and_is_not_fingerprinted() {
+    let encode = |stamp| {
+        let idempotency = Idempotency { token: "t".into(), proposed_at_ms: 1, expires_at_ms: 9, stamp };
+        Command { idempotency: Some(idempotency), ..Command::put("k", "v") }.encode()
+    };
+    let (plain, stamped) = (encode(None), encode(Some(7)));
+    let prefix = [6, 7, 0, 0, 0, 0, 0, 0, 0].as_slice();
+    assert_eq!(stamped.as_bytes(), &[prefix, plain.as_bytes()].concat());
+    assert_eq!(stamped.fingerprint(), plain.fingerprint());
+    assert_eq!(stamped.small_writes(), Some(1));
+
+    let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
+    let newer = Proposal::from_bytes([prefix, &[found, 0, 0, 1]].concat().into());
+    assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
+    assert_eq!(newer.feature_level(), found);
 }

@@ -263,6 +263,7 @@ impl LocalNode {
         match rejection {
             Rejection::ConditionFailed { mod_revision } => Error::ConditionFailed { mod_revision, revision },
             Rejection::IdempotencyMismatch => Error::IdempotencyMismatch,
+            Rejection::StaleStamp => Error::StaleStamp,
             Rejection::Undecodable(reason) => Error::Internal {
                 node: self.id(),
                 reason: format!("a node of another release refused the command: {reason}"),

@@ -19,6 +19,7 @@ use super::call::{Call, RequestPermit};
 use super::error::{ErrorAnswer, Failure};
 use super::paced;
 use super::query::CONSISTENCY;
+use super::stamps::RetryHeaders;
 use crate::command::Command;
 use crate::error::Error;
 use crate::mvcc::{Page, RangeQuery};
@@ -80,7 +81,7 @@ pub(super) struct ReadAllResponse {
     path = "/write",
     tag = "simple",
     request_body(content = SimpleWrite, example = json!({"Put": {"key": "k", "value": "v"}})),
-    params(("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once")),
+    params(RetryHeaders),
     responses(
         (status = 200, description = "committed and applied", body = String, example = json!("Ok")),
         (status = "default", description = "refused or failed", body = ErrorAnswer),

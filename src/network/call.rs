@@ -32,6 +32,7 @@ use crate::edge::inflight::Held;
 use crate::edge::pool::Permit;
 use crate::edge::visits::Visit;
 use crate::error::Error;
+use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Contact, Credentials, Service, Sight};
 
 /// A body is given its time again for each further piece of this size.
@@ -116,6 +117,11 @@ impl OpenCall {
     /// the answer must not wait for other nodes.
     pub(super) async fn sight(&self) -> Sight {
         self.0.caller.sight().await
+    }
+
+    /// As [`Caller::stamp`].
+    pub(super) async fn stamp(&self) -> Result<Option<String>, Error> {
+        self.0.caller.stamp().await
     }
 
     /// As [`Call::query`].
@@ -235,14 +241,22 @@ impl Call {
         keys.try_for_each(|(name, key)| self.check_key(name, key))
     }
 
-    /// The client's token that makes the write apply at most once.
+    /// Returns the idempotency key and stamp that make the write apply at most once.
     pub(super) fn idempotency(&self) -> Result<Option<Idempotency>, Failure> {
-        let mut tokens = self.request.headers().get_all("idempotency-key");
-        let Some(token) = tokens.next() else { return Ok(None) };
-        if tokens.next().is_some() {
-            return Err(Failure::invalid("there is more than one Idempotency-Key"));
-        }
-        Ok(Some(self.caller.idempotency(Bytes::copy_from_slice(token.as_bytes()))?))
+        let only = |name: &'static str, shown: &str| {
+            let mut values = self.request.headers().get_all(name);
+            match (values.next(), values.next()) {
+                (value, None) => Ok(value.map(header::HeaderValue::as_bytes)),
+                (_, Some(_)) => Err(Failure::invalid(format!("there is more than one {shown}"))),
+            }
+        };
+        let (key, stamp) = (only(KEY_HEADER, "Idempotency-Key")?, only(STAMP_HEADER, "X-Kvorum-Stamp")?);
+        Ok(self.caller.stamped_idempotency(key, stamp)?)
+    }
+
+    /// Returns the caller, whose write carries [`Self::idempotency`].
+    pub(super) fn caller_once(&self) -> Result<Caller, Failure> {
+        Ok(self.caller.once(self.idempotency()?))
     }
 
     /// The body of a call that carries JSON, read as `T`.

@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 
 use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
+use super::stamps::RetryHeaders;
 
 /// What to give up.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -37,6 +38,7 @@ pub(super) struct CompactAnswer {
     path = "/v1/compact",
     tag = "kv",
     request_body(content = CompactBody, example = json!({"revision": 100})),
+    params(RetryHeaders),
     responses(
         (status = 200, description = "compacted", body = CompactAnswer),
         (status = 410, description = "that was done before", body = ErrorAnswer),
@@ -52,7 +54,7 @@ pub(super) async fn compact(mut call: Call) -> Result<HttpResponse, Failure> {
     if compacted_revision < 1 {
         return Err(Failure::invalid("revision must be at least 1"));
     }
-    let revision = call.caller().compact(compacted_revision, physical).await?;
+    let revision = call.caller_once()?.compact(compacted_revision, physical).await?;
     Ok(HttpResponse::Ok().json(CompactAnswer { revision, compacted_revision }))
 }
 
@@ -82,6 +84,7 @@ pub(super) struct BumpAnswer {
     path = "/v1/bump-revision",
     tag = "kv",
     request_body(content = BumpBody, example = json!({"revision": 1_000_000_100})),
+    params(RetryHeaders),
     responses(
         (status = 200, description = "revisions are there or beyond", body = BumpAnswer),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
@@ -94,6 +97,6 @@ pub(super) async fn bump_revision(mut call: Call) -> Result<HttpResponse, Failur
     if revision < 1 {
         return Err(Failure::invalid("revision must be at least 1"));
     }
-    let revision = call.caller().bump_revision(revision).await?;
+    let revision = call.caller_once()?.bump_revision(revision).await?;
     Ok(HttpResponse::Ok().json(BumpAnswer { revision }))
 }

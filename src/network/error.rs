@@ -211,6 +211,7 @@ fn service_status(error: &Error) -> StatusCode {
         Error::Access(refusal) => access_status(*refusal),
         Error::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         Error::IdempotencyMismatch
+        | Error::StaleStamp
         | Error::Conflict { .. }
         | Error::LeaseExists { .. }
         | Error::AnswerLost { .. } => StatusCode::CONFLICT,
@@ -323,6 +324,7 @@ fn service_details(error: &Error) -> Value {
         | Error::ReadOnly { .. }
         | Error::Access(_)
         | Error::IdempotencyMismatch
+        | Error::StaleStamp
         | Error::Conflict { .. }
         | Error::Unavailable { .. }
         | Error::ReadTimeout(_)
@@ -395,6 +397,7 @@ mod tests {
                 json!({"mod_revision": 1, "revision": 2}),
             ),
             (Error::IdempotencyMismatch, 409, "idempotency_mismatch", nothing()),
+            (Error::StaleStamp, 409, "stale_stamp", nothing()),
             (
                 Error::Conflict { code: "already_initialized", message: text() },
                 409,

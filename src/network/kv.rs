@@ -15,6 +15,7 @@ use super::error::{ErrorAnswer, Failure, REVISION};
 use super::etag::{self, ReadConditions, Verdict};
 use super::paced::{self, CountedJson};
 use super::query::{CONSISTENCY, Query};
+use super::stamps::RetryHeaders;
 use crate::command::{Command, Condition, Outcome, OutcomeResult, Write};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
@@ -67,7 +68,7 @@ pub(super) struct DeleteAnswer {
         ("lease" = Option<i64>, Query, description = "the lease that the key is attached to"),
         ("If-Match" = Option<String>, Header, description = "\"REV\": only if this is the modification revision; *: only if the key exists"),
         ("If-None-Match" = Option<String>, Header, description = "*: only if the key does not exist"),
-        ("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once"),
+        RetryHeaders,
     ),
     responses(
         (status = 200, description = "replaced", body = PutAnswer, headers(("ETag" = String, description = "the modification revision in quotes"))),
@@ -108,7 +109,7 @@ pub(super) async fn put(mut call: Call) -> Result<HttpResponse, Failure> {
     params(
         ("key" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
         ("If-Match" = Option<String>, Header, description = "\"REV\": only if this is the modification revision; *: only if the key exists"),
-        ("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once"),
+        RetryHeaders,
     ),
     responses(
         (status = 200, description = "the key does not exist any more", body = DeleteAnswer),

@@ -14,6 +14,7 @@ use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, text_or_base64};
 use super::paced::{self, CountedJson};
 use super::query::CONSISTENCY;
+use super::stamps::RetryHeaders;
 use crate::error::Error;
 use crate::service::Consistency;
 
@@ -209,7 +210,7 @@ pub(super) async fn keep_alive(call: Call) -> Result<HttpResponse, Failure> {
     delete,
     path = "/v1/leases/{id}",
     tag = "leases",
-    params(("id" = i64, Path, description = "the lease")),
+    params(("id" = i64, Path, description = "the lease"), RetryHeaders),
     responses(
         (status = 200, description = "it has ended and its keys are gone", body = RevokedAnswer),
         (status = 404, description = "there is no such lease, or it has ended", body = ErrorAnswer),
@@ -221,6 +222,6 @@ pub(super) async fn revoke(call: Call) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
     let id = call.path_number("id")?;
     let _permit = call.admit().await?;
-    let revision = call.caller().lease_revoke(id).await?;
+    let revision = call.caller_once()?.lease_revoke(id).await?;
     Ok(HttpResponse::Ok().json(RevokedAnswer { revision, revoked: id }))
 }

@@ -61,6 +61,7 @@ mod query;
 mod quotas;
 mod routes;
 mod server;
+mod stamps;
 mod status;
 mod traffic;
 mod txn;

@@ -12,7 +12,7 @@ use super::call::Call;
 use super::error::Failure;
 use super::{
     access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
-    quotas, status, txn, watch,
+    quotas, stamps, status, txn, watch,
 };
 use crate::error::Error;
 
@@ -26,7 +26,7 @@ const PAGE: &str = "/docs/";
         api::write, api::read, api::read_all,
         kv::put, kv::get, kv::delete, kv::list, history::history, history::moment, changes::changes,
         compaction::compact, compaction::bump_revision,
-        txn::txn, batch::batch, watch::watch,
+        txn::txn, batch::batch, watch::watch, stamps::issue,
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,
         management::members, management::add_member, management::promote, management::move_member,

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
 use super::kv::{InBase64, text_or_base64};
+use super::stamps::RetryHeaders;
 use crate::mvcc::Quota;
 
 /// The part of a path before the prefix.
@@ -144,7 +145,10 @@ pub(super) async fn get(call: Call) -> Result<HttpResponse, Failure> {
     path = "/v1/quotas/{prefix}",
     tag = "management",
     request_body(content = QuotaBody, example = json!({"limit_bytes": 1_073_741_824})),
-    params(("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are")),
+    params(
+        ("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
+        RetryHeaders,
+    ),
     responses(
         (status = 200, description = "the quota", body = QuotaAnswer, content_type = "application/json"),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
@@ -157,7 +161,7 @@ pub(super) async fn set(mut call: Call) -> Result<HttpResponse, Failure> {
     call.query(&[])?;
     let mut permit = call.admit().await?;
     let QuotaBody { limit_bytes } = call.json(&mut permit, r#"{"limit_bytes":1073741824}"#).await?;
-    Ok(answer(call.caller().set_quota(prefix.clone(), limit_bytes).await?, &prefix))
+    Ok(answer(call.caller_once()?.set_quota(prefix.clone(), limit_bytes).await?, &prefix))
 }
 
 /// Remove a quota.
@@ -167,7 +171,10 @@ pub(super) async fn set(mut call: Call) -> Result<HttpResponse, Failure> {
     delete,
     path = "/v1/quotas/{prefix}",
     tag = "management",
-    params(("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are")),
+    params(
+        ("prefix" = String, Path, description = "percent-encoded bytes; slashes may stand as they are"),
+        RetryHeaders,
+    ),
     responses(
         (status = 200, description = "exactly this prefix has none any more", body = QuotaRemovedAnswer),
         (status = "default", description = "refused or failed", body = ErrorAnswer),
@@ -179,6 +186,6 @@ pub(super) async fn remove(call: Call) -> Result<HttpResponse, Failure> {
     let prefix = call.path_key(PATH)?;
     call.query(&[])?;
     let _permit = call.admit().await?;
-    let (revision, was_there) = call.caller().remove_quota(prefix).await?;
+    let (revision, was_there) = call.caller_once()?.remove_quota(prefix).await?;
     Ok(HttpResponse::Ok().json(QuotaRemovedAnswer { revision, deleted: u64::from(was_there) }))
 }

@@ -22,7 +22,7 @@ use super::error::Failure;
 use super::traffic::{GONE, HttpTraffic, outcome_of};
 use super::{
     access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
-    openapi, quotas, status, txn, watch,
+    openapi, quotas, stamps, status, txn, watch,
 };
 use crate::edge::visits::{Front, Visit, Visits};
 
@@ -129,6 +129,7 @@ impl Table {
         self.on_open("/health", Matching::Whole, status::health);
         self.on_open("/ready", Matching::Whole, status::ready);
         self.on_open("/version", Matching::Whole, status::version);
+        self.on_open("/v1/stamp", Matching::Whole, stamps::issue);
         self.on_open("/metrics", Matching::Whole, status::metrics);
         self.on_open("/metrics/prometheus", Matching::Whole, status::metrics_text);
         self.on_open("/", Matching::Whole, console::from_top);
@@ -181,8 +182,12 @@ impl Table {
             // The path names a key at most; a query may name much else.
             let name = || [request.method().as_str(), " ", request.path()].concat().into();
             let visit = visits.as_ref().map(|visits| visits.begin(FRONT, name, request.peer_addr()));
+            let renewal = stamps::Renewal::of(&request);
             answer(request, payload.into_inner(), visit.clone()).map(move |answer| {
-                let response = answer.unwrap_or_else(|failure| failure.error_response());
+                let mut response = answer.unwrap_or_else(|failure| failure.error_response());
+                if let Some(renewal) = renewal {
+                    renewal.add_to(&mut response);
+                }
                 passage.end(outcome_of(response.status()));
                 if let Some(visit) = visit {
                     visit.end(response.status().as_str());

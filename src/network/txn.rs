@@ -15,6 +15,7 @@ use super::operations::{DeleteBody, Given, PutBody, object_with_keys};
 use super::paced::{self, CountedJson};
 use super::place::JsonPath;
 use super::query::CONSISTENCY;
+use super::stamps::RetryHeaders;
 use crate::command::{Compare, MAX_TXN_DEPTH, Op, OpOutcome, Relation, Target, Txn, TxnOutcome};
 use crate::error::Error;
 use crate::keyspace::{RangeRequest, RevisionBounds, Sort, SortBy};
@@ -328,7 +329,7 @@ pub(super) struct NestedResult<'a> {
     })),
     params(
         ("consistency" = Option<String>, Query, description = "for a transaction that only reads: linearizable (the default), lease or local"),
-        ("Idempotency-Key" = Option<String>, Header, description = "1 to 256 bytes; makes retries apply at most once"),
+        RetryHeaders,
     ),
     responses(
         (status = 200, description = "carried out", body = TxnAnswer, content_type = "application/json", example = json!(

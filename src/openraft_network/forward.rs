@@ -370,6 +370,7 @@ impl ManageError {
             | Error::Access(_)
             | Error::ConditionFailed { .. }
             | Error::IdempotencyMismatch
+            | Error::StaleStamp
             | Error::LeaseNotFound { .. }
             | Error::LeaseExists { .. }
             | Error::LeaseTtlTooLarge { .. }

@@ -49,7 +49,7 @@ use super::probes::no_leader;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
-use crate::command::{Command, NAMED_LEVEL, Txn, Write};
+use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn, Write};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
@@ -89,6 +89,8 @@ pub struct Caller {
     stays: Option<Duration>,
     /// Whether it goes on with what was let in, and can't be refused for the sake of others.
     pub(super) goes_on: bool,
+    /// The idempotency key of its write, if the front has set one with [`Self::once`].
+    idempotency: Option<Arc<Idempotency>>,
 }
 
 /// Credentials, looked at.
@@ -193,6 +195,7 @@ impl Service {
             reads_only,
             stays: None,
             goes_on: false,
+            idempotency: None,
         }
     }
 }

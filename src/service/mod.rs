@@ -11,6 +11,7 @@ pub mod caller;
 pub mod metrics;
 pub mod peers;
 pub mod probes;
+pub mod stamps;
 pub mod status;
 pub mod writes;
 

@@ -56,6 +56,8 @@ pub struct Context<'a> {
     pub proposal: &'a Proposal,
     /// The term of the leader that wrote it.
     pub term: u64,
+    /// The index of its log entry.
+    pub index: u64,
     /// Whether somebody waits for what the command answers. Whether it does must
     /// change nothing of what is stored.
     pub wants_answer: bool,

@@ -68,11 +68,11 @@ impl<'a> EntryBatch<'a> {
         mut hand_on: impl FnMut(Outcome),
     ) -> Result<(), StorageError> {
         let Self { session, access, applied, has_membership } = self;
-        let term = entry.log_id.committed_leader_id().term;
+        let (term, index) = (entry.log_id.committed_leader_id().term, entry.log_id.index);
         for (proposal, command) in commands {
             hand_on(match command {
                 Ok(command) => {
-                    apply::apply(session, access, command, Context { proposal, term, wants_answer })?
+                    apply::apply(session, access, command, Context { proposal, term, index, wants_answer })?
                 }
                 Err(rejection) => {
                     let result = OutcomeResult::Rejected(rejection.clone());

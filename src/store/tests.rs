@@ -156,7 +156,8 @@ fn command(index: u64, dice: &mut Dice) -> Command {
     let idempotency = (dice.roll(3) == 0).then(|| {
         let proposed_at_ms = 10 * index + dice.roll(100);
         let token = Bytes::from(format!("token {}", dice.roll(15)));
-        Idempotency { token, proposed_at_ms, expires_at_ms: proposed_at_ms + dice.roll(500) }
+        let stamp = proposed_at_ms.is_multiple_of(2).then_some(proposed_at_ms % 64);
+        Idempotency { token, proposed_at_ms, expires_at_ms: proposed_at_ms + dice.roll(500), stamp }
     });
     Command { condition, idempotency, ..Command::of(write) }
 }

@@ -44,6 +44,8 @@ mod idempotency;
 #[cfg(test)]
 mod identity;
 #[cfg(test)]
+mod late_duplicates;
+#[cfg(test)]
 mod leases;
 #[cfg(test)]
 mod manual;

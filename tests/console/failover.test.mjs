@@ -74,6 +74,30 @@ test('a node of an older release is passed over, and named as such if all are', 
   assert.match(await ask([1, 2, 3], '/v1/newer'), /^The node runs an older release/);
 }, { expects: /net::ERR_|status of (40[04]|50[34])/ }));
 
+test('a retried write keeps its stamp, and a stale one is replaced only if no attempt was lost', () => visit(cluster, '#/keys', async (page) => {
+  await allowWriting(page);
+  await isReady(page);
+  // Each fate replaces the response to one attempt.
+  const put = (...given) => page.evaluate(async (fates) => {
+    const [{ call }, { fetch: real }, stamps] = [await import('/console/api.js'), window, []];
+    let issued = 0;
+    window.fetch = async (url, request) => {
+      if (url.endsWith('/v1/stamp')) return Response.json({ stamp: `s${issued += 1}` });
+      if (request.method !== 'PUT') return real(url, request);
+      stamps.push(request.headers['X-Kvorum-Stamp']);
+      const fate = fates.shift();
+      if (fate === 'lost') throw new TypeError('no response');
+      return fate === 'ok' ? Response.json({}) : Response.json({ error: { code: fate } }, { status: 409 });
+    };
+    const { error } = await call('PUT', '/v1/kv/stamped', { body: 'v' });
+    window.fetch = real;
+    return [error?.code ?? 'ok', ...stamps];
+  }, given);
+  assert.deepEqual(await put('lost', 'ok'), ['ok', 's1', 's1']);
+  assert.deepEqual(await put('stale_stamp', 'ok'), ['ok', 's1', 's2']);
+  assert.deepEqual(await put('lost', 'stale_stamp'), ['lost', 's1', 's1']);
+}, { expects }));
+
 test('the last hour lists only what is known', () => visit(cluster, '#/keys', async (page) => {
   // A step is the nodes with figures and those that were ready, by their digits.
   const listed = (down, ...given) => page.evaluate(async (dead, pairs) => {

@@ -210,15 +210,15 @@ impl Client {
     /// Asks every caller from now on who it is. There must be a user `root` with the role `root`.
     ///
     /// # Errors
-    /// `Api` with code `no_root_user` or `no_root_role` if there is not.
+    /// `Api` with code `no_root_user` or `no_root_role` if there is not. `OutcomeUnknown` if a response was
+    /// lost and the retry was rejected, as it is once authentication is enabled: see [`Self::auth_status`].
     pub async fn auth_enable(&self) -> Result<(), Error> {
-        // Once it is so, a caller without credentials is refused the second time.
-        self.make_so("enable", &json!({}), "unauthenticated").await
+        self.change("enable", &json!({})).await
     }
 
     /// Lets everybody do everything again. Users, roles and rights stay.
     pub async fn auth_disable(&self) -> Result<(), Error> {
-        self.repeatable("disable", &json!({})).await
+        self.change("disable", &json!({})).await
     }
 
     /// Whether `user` may read, or write, all of `keys`, which are a single key, those of a prefix
@@ -258,7 +258,7 @@ impl Client {
     ///
     /// # Errors
     /// `Api` with code `user_exists`. `OutcomeUnknown` if no answer came: it is not repeated, for
-    /// another user of that name would be taken for this one.
+    /// each attempt hashes the password anew and would not be recognised.
     pub async fn user_add(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
         named("user", user)?;
         let body = match password {
@@ -284,7 +284,7 @@ impl Client {
     /// `Api` with code `user_not_found`.
     pub async fn user_delete(&self, user: &str) -> Result<(), Error> {
         named("user", user)?;
-        self.make_so("user/delete", &json!({ "name": user }), "user_not_found").await
+        self.change("user/delete", &json!({ "name": user })).await
     }
 
     /// Gives a user another password.
@@ -304,7 +304,7 @@ impl Client {
     /// `Api` with code `user_not_found` or `role_not_found`.
     pub async fn user_grant(&self, user: &str, role: &str) -> Result<(), Error> {
         named("user", user)?;
-        self.repeatable("user/grant", &json!({ "user": user, "role": role })).await
+        self.change("user/grant", &json!({ "user": user, "role": role })).await
     }
 
     /// Takes a role from a user.
@@ -313,7 +313,7 @@ impl Client {
     /// `Api` with code `user_not_found` or `role_not_granted`.
     pub async fn user_revoke(&self, user: &str, role: &str) -> Result<(), Error> {
         named("user", user)?;
-        self.make_so("user/revoke", &json!({ "name": user, "role": role }), "role_not_granted").await
+        self.change("user/revoke", &json!({ "name": user, "role": role })).await
     }
 
     /// The names of all roles.
@@ -338,7 +338,7 @@ impl Client {
     /// `Api` with code `role_exists`.
     pub async fn role_add(&self, role: &str) -> Result<(), Error> {
         named("role", role)?;
-        self.make_so("role/add", &json!({ "name": role }), "role_exists").await
+        self.change("role/add", &json!({ "name": role })).await
     }
 
     /// Removes a role, and takes it from all who have it.
@@ -347,7 +347,7 @@ impl Client {
     /// `Api` with code `role_not_found`.
     pub async fn role_delete(&self, role: &str) -> Result<(), Error> {
         named("role", role)?;
-        self.make_so("role/delete", &json!({ "role": role }), "role_not_found").await
+        self.change("role/delete", &json!({ "role": role })).await
     }
 
     /// Gives a role a right to keys, in place of the one that it has to exactly these.
@@ -358,7 +358,7 @@ impl Client {
         named("role", role)?;
         let mut perm = keys_json(keys)?;
         perm.insert("permType".to_owned(), right.name().to_uppercase().into());
-        self.repeatable("role/grant", &json!({ "name": role, "perm": perm })).await
+        self.change("role/grant", &json!({ "name": role, "perm": perm })).await
     }
 
     /// Takes the right to exactly these keys from a role.
@@ -370,21 +370,17 @@ impl Client {
         named("role", role)?;
         let mut body = keys_json(keys)?;
         body.insert("role".to_owned(), role.into());
-        self.make_so("role/revoke", &body.into(), "right_not_granted").await
+        self.change("role/revoke", &body.into()).await
     }
 
     async fn names(&self, path: &str, body: &Value) -> Result<NamesBody, Error> {
         self.execute(&call(path, Effect::Read, body)).await?.json()
     }
 
-    /// Makes a change that does no more twice than once.
-    async fn repeatable(&self, path: &str, body: &Value) -> Result<(), Error> {
-        self.execute(&call(path, Effect::RepeatableWrite, body)).await.map(drop)
-    }
-
-    /// The same, when the second time is refused with `already`.
-    async fn make_so(&self, path: &str, body: &Value, already: &str) -> Result<(), Error> {
-        self.settle(&call(path, Effect::RepeatableWrite, body), already).await.map(drop)
+    /// Makes a change that is retried when its response is lost, and executes once.
+    async fn change(&self, path: &str, body: &Value) -> Result<(), Error> {
+        let call = Call::keyed(Method::POST, format!("/v3/auth/{path}"));
+        self.execute(&call.json(body).of_field(Field::Oversight)).await.map(drop)
     }
 }
 

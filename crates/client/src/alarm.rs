@@ -44,16 +44,18 @@ impl Client {
     /// Raises an alarm (`NOSPACE`, `CORRUPT`) for a member, unless it is raised.
     pub async fn raise(&self, alarm: &str, member_id: u64) -> Result<(), Error> {
         let body = json!({ "action": "ACTIVATE", "alarm": alarm, "memberID": member_id.to_string() });
-        let call = Call::new(Method::POST, "/v3/maintenance/alarm", Effect::RepeatableWrite);
+        let call = Call::keyed(Method::POST, "/v3/maintenance/alarm");
         self.execute(&call.json(&body).of_field(Field::Management)).await.map(drop)
     }
 
     /// Disarms the raised alarms, or only those of a kind (`NOSPACE`, `CORRUPT`) or member.
     /// Their causes may raise them again.
+    ///
+    /// # Errors
+    /// `OutcomeUnknown` if the response is lost. It is not retried, because a late duplicate would disarm
+    /// alarms that were raised since.
     pub async fn disarm(&self, alarm: Option<&str>, member_id: Option<u64>) -> Result<Disarmed, Error> {
-        // Twice does no more than once.
-        let call =
-            Call::new(Method::DELETE, "/v1/alarms", Effect::RepeatableWrite).of_field(Field::Management);
+        let call = Call::new(Method::DELETE, "/v1/alarms", Effect::Write).of_field(Field::Management);
         self.execute(&call.parameter("alarm", alarm).parameter("member_id", member_id)).await?.json()
     }
 }

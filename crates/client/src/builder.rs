@@ -11,6 +11,7 @@ use crate::Error;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Scheme};
 use crate::same_cluster::Allegiance;
+use crate::stamp::StampCache;
 
 /// How long a call may take unless the caller says otherwise.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +32,7 @@ pub struct Client {
     pub(crate) speaks_tls: bool,
     pub(crate) preferred: Arc<AtomicUsize>,
     pub(crate) allegiance: Allegiance,
+    pub(crate) stamps: StampCache,
     pub(crate) credentials: Credentials,
     pub(crate) timeout: Duration,
     pub(crate) patience: Duration,
@@ -82,7 +84,8 @@ impl Client {
         if endpoints.is_empty() {
             return Err(Error::InvalidInput("no endpoint is given".to_owned()));
         }
-        Ok(Self { endpoints, preferred: Arc::default(), allegiance: Allegiance::default(), ..self.clone() })
+        let (allegiance, stamps) = Default::default();
+        Ok(Self { endpoints, preferred: Arc::default(), allegiance, stamps, ..self.clone() })
     }
 
     /// The same client, once it is known that there are nodes at its endpoints: it
@@ -184,7 +187,7 @@ impl Builder {
 
     /// How long a call may take, retries and waiting included; [`DEFAULT_TIMEOUT`]
     /// unless given. Keep it below the nodes' `idempotency_ttl_ms`, ten minutes by default: a write that is
-    /// repeated later than that is taken for a new one.
+    /// retried later than that ends as [`Error::OutcomeUnknown`].
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -251,6 +254,7 @@ impl Builder {
             endpoints: endpoints.into(),
             preferred: Arc::default(),
             allegiance: Allegiance::default(),
+            stamps: StampCache::default(),
             credentials,
             timeout,
             patience: self.patience.unwrap_or(Duration::MAX),

@@ -3,7 +3,8 @@
 //! An attempt ends in one of four ways (see [`Attempt`]). Only the two that
 //! cannot apply a write twice lead to another attempt. Invariant: once an attempt
 //! of a write is lost, the call ends with the cluster's definite answer or as
-//! `OutcomeUnknown`, never as an error that claims that nothing happened, and it stays with its cluster.
+//! `OutcomeUnknown`, never as an error that claims that nothing happened, and it stays with its cluster and
+//! its stamp (`stamp.rs`).
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,9 @@ use crate::credentials::Field;
 use crate::endpoint::{Endpoint, Scheme};
 use crate::error::{DAMAGED, ErrorBody, ErrorParts, find_cause, root_cause, strange};
 use crate::etcd_error;
+use crate::kv::new_idempotency_key;
 use crate::same_cluster::{CLUSTER, WRONG_CLUSTER};
+use crate::stamp::{STALE_STAMP, STAMP};
 use crate::{Client, Error};
 
 /// Before a first repetition; each further pause is twice as long.
@@ -32,7 +35,34 @@ pub(crate) const SHORTEST_ATTEMPT: Duration = Duration::from_millis(500);
 const TIMEOUT: HeaderName = HeaderName::from_static("x-kvorum-timeout-ms");
 
 /// Lets the cluster recognise a write that it has carried out already.
-pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const LONGEST_IDEMPOTENCY_KEY: usize = 256;
+/// Separates a generated key from its stamp in [`Error::OutcomeUnknown`], so that a later call keeps both.
+const STAMP_SEPARATOR: &str = ".stamp-";
+
+/// The error codes of a retry that also hold for an earlier, ambiguous attempt: the cluster remembers them
+/// under the idempotency key, or returns them for every attempt. After any other, that attempt may still
+/// execute.
+const CONCLUSIVE: [&str; 17] = [
+    "answer_lost",
+    "auth_not_enabled",
+    "compacted",
+    "condition_failed",
+    "duplicate_key",
+    "future_revision",
+    "key_not_found",
+    "lease_not_found",
+    "lease_ttl_too_large",
+    "no_root_role",
+    "no_root_user",
+    "right_not_granted",
+    "role_exists",
+    "role_not_found",
+    "role_not_granted",
+    "user_not_found",
+    // The write was executed, and its cleanup is still running.
+    "timeout",
+];
 
 /// The effect of a call, which decides whether it may be carried out twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,18 +75,15 @@ pub(crate) enum Effect {
     Write,
     /// Must not be applied twice, and can be applied in part.
     Batch,
-    /// Applied twice it does no more than once: the cluster recognises it by its
-    /// idempotency key, or it says something that the second time is so already.
-    RepeatableWrite,
+    /// Carries an idempotency key, and with a stamp executes at most once however late an attempt arrives.
+    KeyedWrite,
+    /// Overwrites nothing however late a duplicate arrives, which at most adds a lease or extends one.
+    HarmlessWrite,
 }
 
 impl Effect {
-    fn may_repeat_when_lost(self) -> bool {
-        matches!(self, Self::Read | Self::RepeatableWrite)
-    }
-
     fn changes_something(self) -> bool {
-        matches!(self, Self::Write | Self::Batch | Self::RepeatableWrite)
+        matches!(self, Self::Write | Self::Batch | Self::KeyedWrite | Self::HarmlessWrite)
     }
 
     /// The part of the time limit that must be left for another attempt. One that can't be
@@ -64,6 +91,17 @@ impl Effect {
     fn worth_trying(self) -> Duration {
         if self.changes_something() { SHORTEST_ATTEMPT } else { Duration::ZERO }
     }
+}
+
+/// What [`Error::OutcomeUnknown`] tells the caller of a write's idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KeyReport {
+    /// Nothing: the method takes no key.
+    Nothing,
+    /// The key as the caller chose it.
+    Key,
+    /// The generated key with its stamp.
+    KeyAndStamp,
 }
 
 /// A request, ready for any endpoint.
@@ -75,13 +113,73 @@ pub(crate) struct Call {
     body: Bytes,
     effect: Effect,
     field: Field,
+    key_report: KeyReport,
 }
 
 impl Call {
     /// `path` begins with a slash and holds the query, percent-encoded.
     pub(crate) fn new(method: Method, path: impl Into<String>, effect: Effect) -> Self {
-        let headers = HeaderMap::new();
-        Self { method, path: path.into(), headers, body: Bytes::new(), effect, field: Field::Data }
+        let (headers, body, key_report) = (HeaderMap::new(), Bytes::new(), KeyReport::Nothing);
+        Self { method, path: path.into(), headers, body, effect, field: Field::Data, key_report }
+    }
+
+    /// Returns a write with a new idempotency key, for a method whose caller can't supply one.
+    pub(crate) fn keyed(method: Method, path: impl Into<String>) -> Self {
+        let key =
+            HeaderValue::try_from(new_idempotency_key()).expect("hexadecimal digits are a valid header");
+        Self::new(method, path, Effect::KeyedWrite).header(IDEMPOTENCY_KEY, key)
+    }
+
+    /// Returns a write with the caller's idempotency key, or with a new one that the caller may reuse.
+    ///
+    /// # Errors
+    /// `InvalidInput` if `key` can't be sent.
+    pub(crate) fn with_key(method: Method, path: String, key: Option<&str>) -> Result<Self, Error> {
+        let Some(key) = key else {
+            return Ok(Self { key_report: KeyReport::KeyAndStamp, ..Self::keyed(method, path) });
+        };
+        let value = |text: &str| {
+            let fits = (1..=LONGEST_IDEMPOTENCY_KEY).contains(&text.len()) && text.trim() == text;
+            HeaderValue::from_str(text).ok().filter(|_| fits).ok_or_else(|| {
+                Error::InvalidInput(format!(
+                    "the idempotency key must be 1 to {LONGEST_IDEMPOTENCY_KEY} visible ASCII bytes"
+                ))
+            })
+        };
+        let call = Self::new(method, path, Effect::KeyedWrite);
+        Ok(match key.split_once(STAMP_SEPARATOR) {
+            None => Self { key_report: KeyReport::Key, ..call }.header(IDEMPOTENCY_KEY, value(key)?),
+            Some((key, stamp)) => Self { key_report: KeyReport::KeyAndStamp, ..call }
+                .header(IDEMPOTENCY_KEY, value(key)?)
+                .header(STAMP, value(stamp)?),
+        })
+    }
+
+    /// Sets or removes the stamp.
+    pub(crate) fn set_stamp(&mut self, stamp: Option<HeaderValue>) {
+        match stamp {
+            Some(stamp) => self.headers.insert(STAMP, stamp),
+            None => self.headers.remove(STAMP),
+        };
+    }
+
+    /// Returns the key with which the caller may retry the write in another call.
+    fn reported_key(&self) -> Option<String> {
+        let text = |name| self.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+        let key = text(IDEMPOTENCY_KEY)?;
+        match (self.key_report, text(STAMP)) {
+            (KeyReport::Nothing, _) => None,
+            (KeyReport::KeyAndStamp, Some(stamp)) => Some(format!("{key}{STAMP_SEPARATOR}{stamp}")),
+            (KeyReport::Key | KeyReport::KeyAndStamp, _) => Some(key.to_owned()),
+        }
+    }
+
+    fn may_repeat_when_lost(&self) -> bool {
+        match self.effect {
+            Effect::Read | Effect::HarmlessWrite => true,
+            Effect::KeyedWrite => self.headers.contains_key(STAMP),
+            Effect::Probe | Effect::Write | Effect::Batch => false,
+        }
     }
 
     /// A `GET`, which changes nothing.
@@ -236,25 +334,22 @@ impl Trail {
     /// The error of a call that has ended with `error`. A node that turns a repetition away before it looks
     /// at the write says nothing about the attempt that was lost.
     fn verdict(mut self, call: &Call, error: Error) -> Error {
-        let is_turned_away = matches!(
-            error,
-            Error::Unauthenticated { .. }
-                | Error::PermissionDenied { .. }
-                | Error::Protocol { .. }
-                | Error::Api { status: 401 | 403 | 408 | 413 | 500.., .. }
-        ) || error.code() == "too_many_operations";
-        let Some(doubt) = self.doubt.as_mut().filter(|_| is_turned_away) else { return error };
+        let is_conclusive =
+            matches!(error, Error::OutcomeUnknown { .. }) || CONCLUSIVE.contains(&error.code());
+        let Some(doubt) = self.doubt.as_mut().filter(|_| !is_conclusive) else { return error };
+        if error.code() == STALE_STAMP {
+            // No key is reported: a retry with it could be rejected in the same way, or execute twice.
+            return Error::unknown(format!(
+                "{doubt} (the cluster no longer remembers whether it was executed)"
+            ));
+        }
         *doubt = format!("{doubt} (its repetition was refused: {error})");
         self.error(call)
     }
 
     fn error(&mut self, call: &Call) -> Error {
         if let Some(message) = &self.doubt {
-            let key = call.headers.get(IDEMPOTENCY_KEY).and_then(|key| key.to_str().ok());
-            return Error::OutcomeUnknown {
-                message: message.clone(),
-                idempotency_key: key.map(str::to_owned),
-            };
+            return Error::OutcomeUnknown { message: message.clone(), idempotency_key: call.reported_key() };
         }
         self.last.take().unwrap_or_else(|| Error::Transport {
             message: format!("no endpoint can be reached: {}", self.unreachable.join("; ")),
@@ -268,17 +363,6 @@ fn is_forgotten(error: &Error) -> bool {
     matches!(error, Error::Unauthenticated { code, .. } if code == "invalid_token")
 }
 
-/// The end of a call that makes something so, when that may have been so before.
-pub(crate) enum Settled {
-    /// It was carried out.
-    Done(Reply),
-    /// It is so already, most likely by an attempt of this call whose answer was lost.
-    Already {
-        /// The cluster's words.
-        refusal: Error,
-    },
-}
-
 impl Client {
     /// Carries a call out, trying endpoints in turn within the time limit.
     pub(crate) async fn execute(&self, call: &Call) -> Result<Reply, Error> {
@@ -287,24 +371,19 @@ impl Client {
 
     /// The same, for a 2xx response that is received in some way.
     pub(crate) async fn execute_as<T: Reception>(&self, call: &Call) -> Result<T, Error> {
-        let mut trail = Trail::default();
-        self.try_in_turn(call, &mut trail).await.map_err(|error| trail.verdict(call, error))
+        // Only the key from an earlier call's unknown outcome comes with a stamp.
+        let earlier = || "the outcome of an earlier call with this idempotency key is unknown".to_owned();
+        let mut trail = Trail { doubt: call.headers.contains_key(STAMP).then(earlier), ..Trail::default() };
+        let mut call = Cow::Borrowed(call);
+        let outcome = self.try_in_turn(&mut call, &mut trail).await;
+        outcome.map_err(|error| trail.verdict(&call, error))
     }
 
-    /// The same, for a call that the cluster refuses with `already` when it finds
-    /// that what it asks for is so: after a lost attempt this is no error.
-    pub(crate) async fn settle(&self, call: &Call, already: &str) -> Result<Settled, Error> {
-        let mut trail = Trail::default();
-        match self.try_in_turn(call, &mut trail).await {
-            Ok(answer) => Ok(Settled::Done(answer)),
-            Err(refusal) if trail.doubt.is_some() && refusal.code() == already => {
-                Ok(Settled::Already { refusal })
-            }
-            Err(error) => Err(trail.verdict(call, error)),
-        }
-    }
-
-    async fn try_in_turn<T: Reception>(&self, call: &Call, trail: &mut Trail) -> Result<T, Error> {
+    async fn try_in_turn<T: Reception>(
+        &self,
+        call: &mut Cow<'_, Call>,
+        trail: &mut Trail,
+    ) -> Result<T, Error> {
         let started = Instant::now();
         let deadline = started + self.timeout;
         let count = self.endpoints.len();
@@ -312,7 +391,6 @@ impl Client {
         if call.effect.changes_something() {
             self.choose_cluster().await?;
         }
-        let mut call = Cow::Borrowed(call);
         loop {
             trail.unreachable.clear();
             trail.faults.clear();
@@ -326,9 +404,14 @@ impl Client {
                 }
                 let index = (first + turn) % count;
                 let Some(endpoint) = self.endpoints.get(index) else { break };
-                let limit = attempt_limit(call.effect, remaining, count - turn);
+                let limit = |call: &Call| attempt_limit(call, deadline, count - turn);
                 let cluster = self.allegiance.cluster();
-                match self.attempt(&call, endpoint, limit).await {
+                let attempt = if call.effect == Effect::KeyedWrite && trail.doubt.is_none() {
+                    self.stamp_and_attempt(call.to_mut(), endpoint, limit).await
+                } else {
+                    self.attempt(call, endpoint, limit(call)).await
+                };
+                match attempt {
                     Attempt::Done(answer) => {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
@@ -354,8 +437,8 @@ impl Client {
                                 call.to_mut().headers.entry(CLUSTER).or_insert(cluster);
                             }
                         }
-                        if !call.effect.may_repeat_when_lost() {
-                            return Err(trail.error(&call));
+                        if !call.may_repeat_when_lost() {
+                            return Err(trail.error(call));
                         }
                         trail.note(error, retry_after);
                     }
@@ -366,16 +449,16 @@ impl Client {
             let too_late = wait + call.effect.worth_trying() >= remaining;
             // No other moment brings back what is damaged, but other nodes may have it.
             if trail.damaged == count || trail.outside == count {
-                return Err(trail.error(&call));
+                return Err(trail.error(call));
             }
             if trail.forgetful > 0 && trail.forgetful + trail.unreachable.len() + trail.outside == count {
-                return Err(trail.error(&call));
+                return Err(trail.error(call));
             }
             if trail.foreign == count {
                 // It has taken the place of the one that was known.
                 self.allegiance.forget();
                 if trail.doubt.is_some() || call.headers.contains_key(CLUSTER) {
-                    return Err(trail.error(&call));
+                    return Err(trail.error(call));
                 }
                 self.choose_cluster().await?;
             }
@@ -389,7 +472,7 @@ impl Client {
                     // The caller is told that there is another cluster, and goes over to it by the next call.
                     self.allegiance.forget();
                 }
-                return Err(trail.error(&call));
+                return Err(trail.error(call));
             }
             tokio::time::sleep(wait).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -453,6 +536,7 @@ impl Client {
         };
         let status = response.status();
         if status.is_success() {
+            self.stamps.learn(response.headers());
             return match T::receive(endpoint, response).await {
                 Ok(received) => Attempt::Done(received),
                 Err(error) => failed(call, endpoint, limit, &error),
@@ -478,8 +562,9 @@ impl Client {
 
 /// A call that may be repeated leaves time for the endpoints after this one; for
 /// any other a short attempt would only turn a slow answer into an unknown one.
-fn attempt_limit(effect: Effect, remaining: Duration, endpoints_left: usize) -> Duration {
-    if !effect.may_repeat_when_lost() {
+fn attempt_limit(call: &Call, deadline: Instant, endpoints_left: usize) -> Duration {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if !call.may_repeat_when_lost() {
         return remaining;
     }
     let share = remaining / u32::try_from(endpoints_left.max(1)).unwrap_or(u32::MAX);

@@ -3,9 +3,9 @@
 
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::call::{Call, Effect, Settled};
+use crate::call::{Call, Effect};
 use crate::item::without_defaults;
 use crate::{Client, Error};
 
@@ -30,21 +30,9 @@ impl Client {
     /// space is still being given back.
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<Compacted, Error> {
         let body = without_defaults(json!({ "revision": revision, "physical": physical }));
-        let effect = if physical { Effect::Write } else { Effect::RepeatableWrite };
-        let call = Call::new(Method::POST, "/v1/compact", effect).json(&body.into());
-        match self.settle(&call, "compacted").await? {
-            Settled::Done(answer) => answer.json(),
-            Settled::Already { refusal } => {
-                let oldest = if let Error::Api { details, .. } = &refusal {
-                    details.get("oldest").and_then(Value::as_i64)
-                } else {
-                    None
-                };
-                let compacted_revision = oldest.unwrap_or(revision);
-                let settled = format!("revision {compacted_revision} is compacted");
-                Ok(Compacted { revision: self.revision_after(&settled).await?, compacted_revision })
-            }
-        }
+        let (method, path) = (Method::POST, "/v1/compact");
+        let call = if physical { Call::new(method, path, Effect::Write) } else { Call::keyed(method, path) };
+        self.execute(&call.json(&body.into())).await?.json()
     }
 }
 
@@ -62,8 +50,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `invalid_request` if the revision is below 1 or above 2^52.
     pub async fn bump_revision(&self, revision: i64) -> Result<i64, Error> {
-        // The second time it is there already.
-        let call = Call::new(Method::POST, "/v1/bump-revision", Effect::RepeatableWrite);
+        let call = Call::keyed(Method::POST, "/v1/bump-revision");
         let answer = self.execute(&call.json(&json!({ "revision": revision }))).await?;
         Ok(answer.json::<BumpBody>()?.revision)
     }
@@ -104,14 +91,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_compaction_whose_answer_was_lost_is_done_when_it_was_done_before() {
-        let counted = Step::reply(200, r#"{"revision":120,"count":0}"#);
-        let node = Scripted::steps([Step::Close, compacted(), counted]).await;
+    async fn retried_compaction_reports_the_outcome_that_the_cluster_remembers() {
+        let done = Step::reply(200, r#"{"revision":120,"compacted_revision":100}"#);
+        let node = Scripted::steps([Step::Close, done]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         let done = client.compact(100, false).await.unwrap();
-        assert_eq!(done, Compacted { revision: 120, compacted_revision: 110 });
+        assert_eq!(done, Compacted { revision: 120, compacted_revision: 100 });
 
-        let node = Scripted::steps([compacted()]).await;
+        let node = Scripted::steps([Step::Close, compacted()]).await;
         let client = Client::builder().endpoints([node.addr()]).build().unwrap();
         assert_eq!(client.compact(100, false).await.unwrap_err().code(), "compacted");
     }

@@ -82,7 +82,8 @@ pub enum Error {
     OutcomeUnknown {
         /// The fate of the request.
         message: String,
-        /// The key that the write had, if any. Sent again with it, the write happens once.
+        /// The key with which to retry the write so that it happens once. `None` if the method takes no key,
+        /// the write had none, or the cluster no longer remembers the outcome.
         idempotency_key: Option<String>,
     },
     /// A batch ended midway: what was completed stays.

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Map;
 
 use crate::error::{ErrorParts, UNAUTHORIZED};
+use crate::stamp::STALE_STAMP;
 
 /// The body of an error; further fields repeat these.
 #[derive(Debug, Deserialize)]
@@ -93,6 +94,7 @@ const NEEDS_SECRET: &str = "this call needs the cluster secret";
 /// gRPC's numbers.
 const DEADLINE_EXCEEDED: i32 = 4;
 const RESOURCE_EXHAUSTED: i32 = 8;
+const ABORTED: i32 = 10;
 const UNIMPLEMENTED: i32 = 12;
 const UNAVAILABLE: i32 = 14;
 const CALLERS_FAULT: [i32; 3] = [3, 9, 11];
@@ -106,6 +108,7 @@ pub(crate) fn read(body: &[u8], changes: bool) -> Option<(u16, ErrorParts)> {
     let (status, code, message) = match KNOWN.iter().find(|(known, ..)| *known == said) {
         Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(said)),
         None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
+        None if code == ABORTED => (409, STALE_STAMP, said),
         None if said.starts_with(NEEDS_SECRET) => (401, UNAUTHORIZED, said),
         None if CALLERS_FAULT.contains(&code) => (400, "invalid_request", said),
         None if code == RESOURCE_EXHAUSTED && said.contains(REFUSED) => (429, "overloaded", said),
@@ -144,6 +147,7 @@ mod tests {
                 true,
                 (429, "overloaded"),
             ),
+            (10, "etcdserver: the stamp is too old", true, (409, "stale_stamp")),
             (12, "unknown method UserAdd", true, (404, "not_served")),
             (13, "etcdserver: a disk is gone", true, (500, "internal")),
         ] {

@@ -7,12 +7,10 @@ use reqwest::Method;
 use reqwest::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Call, Effect, IDEMPOTENCY_KEY};
+use crate::call::{Call, Effect};
 use crate::history::now_ms;
 use crate::query::encode;
 use crate::{Client, Error};
-
-const LONGEST_IDEMPOTENCY_KEY: usize = 256;
 
 /// The condition that a write sets for the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +53,8 @@ pub struct PutOptions {
     pub condition: Option<Condition>,
     /// A token of 1 to 256 visible ASCII bytes, unique to this write, that lets it be repeated without being
     /// applied twice. The client makes one unless it is given; give one to repeat a write across calls.
+    /// A key of your own is recognised for the nodes' `idempotency_ttl_ms`. A generated one from
+    /// [`Error::OutcomeUnknown`] includes its stamp, behind `.stamp-`, and never applies twice.
     pub idempotency_key: Option<String>,
     /// The lease to attach the key to.
     pub lease: Option<i64>,
@@ -135,8 +135,8 @@ impl Client {
         options: PutOptions,
     ) -> Result<Written, Error> {
         let path = key_path(key.as_ref())?;
-        let call =
-            write_call(Method::PUT, path, self.key_of_write(options.idempotency_key), options.condition)?;
+        let call = self.write_call(Method::PUT, path, options.idempotency_key.as_deref())?;
+        let call = only_if(call, options.condition);
         self.execute(&call.parameter("lease", options.lease).body(value.into())).await?.json()
     }
 
@@ -184,26 +184,23 @@ impl Client {
             return Err(Error::InvalidInput("deleting only what is absent can never do anything".to_owned()));
         }
         let path = key_path(key.as_ref())?;
-        let call =
-            write_call(Method::DELETE, path, self.key_of_write(options.idempotency_key), options.condition)?;
+        let call = self.write_call(Method::DELETE, path, options.idempotency_key.as_deref())?;
+        let call = only_if(call, options.condition);
         self.execute(&call).await?.json()
     }
 
-    /// The idempotency key of a write: the caller's, or else a new one unless writes are sent only once.
-    pub(crate) fn key_of_write(&self, given: Option<String>) -> Option<String> {
-        given.or_else(|| self.repeats_writes.then(new_idempotency_key))
+    /// Returns a write with the caller's idempotency key, or else a new one unless writes are sent only once.
+    pub(crate) fn write_call(&self, method: Method, path: String, key: Option<&str>) -> Result<Call, Error> {
+        if key.is_none() && !self.repeats_writes {
+            return Ok(Call::new(method, path, Effect::Write));
+        }
+        Call::with_key(method, path, key)
     }
 }
 
-fn write_call(
-    method: Method,
-    path: String,
-    token: Option<String>,
-    condition: Option<Condition>,
-) -> Result<Call, Error> {
-    let call = keyed_call(method, path, token)?;
+fn only_if(call: Call, condition: Option<Condition>) -> Call {
     let any = HeaderValue::from_static("*");
-    Ok(match condition {
+    match condition {
         None => call,
         Some(Condition::Exists) => call.header(IF_MATCH, any),
         Some(Condition::Absent) => call.header(IF_NONE_MATCH, any),
@@ -212,20 +209,7 @@ fn write_call(
                 .expect("a quoted number is a valid header value");
             call.header(IF_MATCH, tag)
         }
-    })
-}
-
-/// A write that can be repeated if it carries an idempotency key.
-pub(crate) fn keyed_call(method: Method, path: String, token: Option<String>) -> Result<Call, Error> {
-    let Some(token) = token else { return Ok(Call::new(method, path, Effect::Write)) };
-    let fits = (1..=LONGEST_IDEMPOTENCY_KEY).contains(&token.len()) && token.trim() == token;
-    let value = HeaderValue::from_str(&token).ok().filter(|_| fits).ok_or_else(|| {
-        Error::InvalidInput(format!(
-            "the idempotency key must be 1 to {LONGEST_IDEMPOTENCY_KEY} visible ASCII bytes"
-        ))
-    })?;
-    let call = Call::new(method, path, Effect::RepeatableWrite);
-    Ok(call.header(IDEMPOTENCY_KEY, value))
+    }
 }
 
 /// An idempotency key that no other write has: the time, and 80 random bits. Keys that come in the order of

@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::call::{Call, Effect, Settled};
+use crate::call::{Call, Effect};
 use crate::item::KeyBody;
 use crate::{Client, Error};
 
@@ -68,7 +68,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `lease_ttl_too_large`.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<Lease, Error> {
-        let call = Call::new(Method::POST, "/v1/leases", Effect::RepeatableWrite);
+        let call = Call::new(Method::POST, "/v1/leases", Effect::HarmlessWrite);
         self.execute(&call.json(&json!({ "ttl": seconds(ttl) }))).await?.json()
     }
 
@@ -89,7 +89,7 @@ impl Client {
     /// its keys.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<Lease, Error> {
         let path = format!("/v1/leases/{id}/keep-alive");
-        self.execute(&Call::new(Method::POST, path, Effect::RepeatableWrite)).await?.json()
+        self.execute(&Call::new(Method::POST, path, Effect::HarmlessWrite)).await?.json()
     }
 
     /// Ends a lease and deletes its keys.
@@ -97,15 +97,7 @@ impl Client {
     /// # Errors
     /// `Api` with code `lease_not_found` if it had ended before this call.
     pub async fn lease_revoke(&self, id: i64) -> Result<Revoked, Error> {
-        let path = format!("/v1/leases/{id}");
-        let call = Call::new(Method::DELETE, path, Effect::RepeatableWrite);
-        match self.settle(&call, "lease_not_found").await? {
-            Settled::Done(answer) => answer.json(),
-            Settled::Already { .. } => {
-                let revision = self.revision_after(&format!("lease {id} has ended")).await?;
-                Ok(Revoked { revision, revoked: id })
-            }
-        }
+        self.execute(&Call::keyed(Method::DELETE, format!("/v1/leases/{id}"))).await?.json()
     }
 
     /// How long a lease still lives, and which keys it has if `keys`.
@@ -210,19 +202,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_revocation_whose_answer_was_lost_is_done_when_the_lease_has_ended() {
-        let ended = || Step::error(404, "lease_not_found");
-        let (_first, client) =
-            node([Step::Close, ended(), Step::reply(200, r#"{"revision":9,"count":0}"#)]).await;
+    async fn retried_revocation_reports_the_outcome_that_the_cluster_remembers() {
+        let (_first, client) = node([Step::Close, Step::reply(200, r#"{"revision":9,"revoked":7}"#)]).await;
         assert_eq!(client.lease_revoke(7).await.unwrap(), Revoked { revision: 9, revoked: 7 });
-        let (_second, client) = node([ended()]).await;
+        let (_second, client) = node([Step::Close, Step::error(404, "lease_not_found")]).await;
         assert_eq!(client.lease_revoke(7).await.unwrap_err().code(), "lease_not_found");
-        let (_third, client) = node([Step::Close, ended(), Step::error(400, "invalid_request")]).await;
-        let outcome = client.lease_revoke(7).await.unwrap_err();
-        assert!(
-            outcome.code() == "outcome_unknown" && outcome.to_string().contains("has ended"),
-            "{outcome}"
-        );
     }
 
     #[tokio::test]

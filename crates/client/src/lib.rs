@@ -29,6 +29,7 @@ mod range;
 mod same_cluster;
 mod session;
 mod sse;
+mod stamp;
 mod txn;
 mod watch;
 

@@ -71,16 +71,6 @@ impl Client {
         self.execute(&listing(options).flag("count_only", true)).await?.json()
     }
 
-    /// The store's revision, after something that `settled` says has happened: that
-    /// it cannot be read must not seem to undo it.
-    pub(crate) async fn revision_after(&self, settled: &str) -> Result<i64, Error> {
-        let range = Range::key([0]);
-        let counted = self.count(&ListOptions { range, ..ListOptions::default() }).await;
-        counted.map(|count| count.revision).map_err(|error| {
-            Error::unknown(format!("{settled}, but at which revision cannot be read: {error}"))
-        })
-    }
-
     /// All keys of the range at one revision, as a stream that reads them page by page.
     pub fn scan(&self, options: ListOptions) -> Scan {
         Scan {

@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::call::{Call, Effect};
+use crate::call::Call;
 use crate::credentials::Field;
 use crate::item::{Base64, either};
 use crate::query::encode;
@@ -68,18 +68,14 @@ impl Client {
     /// Lets the keys that begin with `prefix` take `limit_bytes` together, each with its newest value.
     /// Keys that are there already are counted first; see [`Quota::next_key`].
     pub async fn set_quota(&self, prefix: impl AsRef<[u8]>, limit_bytes: u64) -> Result<Quota, Error> {
-        // Twice does no more than once.
-        let call = Call::new(Method::PUT, path(prefix.as_ref())?, Effect::RepeatableWrite);
+        let call = Call::keyed(Method::PUT, path(prefix.as_ref())?);
         let call = call.json(&json!({ "limit_bytes": limit_bytes })).of_field(Field::Management);
         Ok(self.execute(&call).await?.json::<OneBody>()?.quota.into())
     }
 
     /// Removes the quota that exactly `prefix` has; answers whether there was one.
-    ///
-    /// # Errors
-    /// `OutcomeUnknown` if no answer came: it is not repeated, for the second one would tell of none.
     pub async fn remove_quota(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let call = Call::new(Method::DELETE, path(prefix.as_ref())?, Effect::Write);
+        let call = Call::keyed(Method::DELETE, path(prefix.as_ref())?);
         let answer = self.execute(&call.of_field(Field::Management)).await?;
         Ok(answer.json::<RemovedBody>()?.deleted > 0)
     }

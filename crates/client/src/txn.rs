@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use crate::call::{Call, Effect};
 use crate::error::strange;
 use crate::item::{insert_shorter, without_defaults};
-use crate::kv::{keyed_call, new_idempotency_key};
 use crate::{Client, Consistency, Error, Item, Range};
 
 const PATH: &str = "/v1/txn";
@@ -352,7 +351,7 @@ impl Client {
         let call = if txn.only_reads() {
             options.consistency.add_to(Call::new(Method::POST, PATH, Effect::Read))
         } else {
-            self.txn_call(options)?
+            self.txn_call(&options)?
         };
         self.carry_out(call.json(&txn.json())).await
     }
@@ -367,18 +366,17 @@ impl Client {
         document: impl Into<Bytes>,
         options: TxnOptions,
     ) -> Result<TxnAnswer, Error> {
-        self.carry_out(self.txn_call(options)?.document(document.into())).await
+        self.carry_out(self.txn_call(&options)?.document(document.into())).await
     }
 
     /// A transaction that is repeated when its answer is lost, even by a client that sends its callers'
     /// writes once. A copy which arrives when the keys have changed again does nothing.
     pub(crate) async fn repeatable_txn(&self, txn: &Txn) -> Result<TxnAnswer, Error> {
-        let options = TxnOptions { idempotency_key: Some(new_idempotency_key()), ..TxnOptions::default() };
-        self.txn_with(txn, options).await
+        self.carry_out(Call::keyed(Method::POST, PATH).json(&txn.json())).await
     }
 
-    fn txn_call(&self, options: TxnOptions) -> Result<Call, Error> {
-        let call = keyed_call(Method::POST, PATH.to_owned(), self.key_of_write(options.idempotency_key))?;
+    fn txn_call(&self, options: &TxnOptions) -> Result<Call, Error> {
+        let call = self.write_call(Method::POST, PATH.to_owned(), options.idempotency_key.as_deref())?;
         Ok(options.consistency.add_to(call))
     }
 

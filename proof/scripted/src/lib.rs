@@ -101,21 +101,34 @@ pub struct Scripted {
 }
 
 impl Scripted {
-    /// Starts a server that does with each request what `script` says.
+    /// Starts a server that does with each request what `script` says. It serves requests for a stamp by
+    /// itself and does not record them.
     ///
     /// # Panics
     /// If no loopback port can be bound.
     pub async fn start(script: impl FnMut(&Request) -> Step + Send + 'static) -> Self {
+        Self::listen(Box::new(script), true).await
+    }
+
+    /// Starts a server whose `script` also gets the requests for a stamp.
+    ///
+    /// # Panics
+    /// If no loopback port can be bound.
+    pub async fn start_raw(script: impl FnMut(&Request) -> Step + Send + 'static) -> Self {
+        Self::listen(Box::new(script), false).await
+    }
+
+    async fn listen(script: Box<Script>, issues_stamps: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port can be bound");
         let addr = listener.local_addr().expect("a bound socket has an address").to_string();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&requests);
-        let script: Arc<Mutex<Box<Script>>> = Arc::new(Mutex::new(Box::new(script)));
+        let script = Arc::new(Mutex::new(script));
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let (seen, script) = (Arc::clone(&seen), Arc::clone(&script));
-                connections.spawn(async move { serve(stream, &seen, &script).await });
+                connections.spawn(async move { serve(stream, &seen, &script, issues_stamps).await });
             }
         });
         Self { addr, requests, task }
@@ -155,15 +168,22 @@ impl Drop for Scripted {
     }
 }
 
-async fn serve(stream: TcpStream, seen: &Mutex<Vec<Request>>, script: &Mutex<Box<Script>>) -> Option<()> {
+async fn serve(
+    stream: TcpStream,
+    seen: &Mutex<Vec<Request>>,
+    script: &Mutex<Box<Script>>,
+    issues_stamps: bool,
+) -> Option<()> {
     let mut stream = BufReader::new(stream);
     loop {
         let request = read(&mut stream).await?;
-        let step = {
-            let mut script = script.lock().unwrap_or_else(PoisonError::into_inner);
-            (*script)(&request)
+        let step = if issues_stamps && request.target == "/v1/stamp" {
+            Step::reply(200, r#"{"stamp":"scripted"}"#)
+        } else {
+            let step = (*script.lock().unwrap_or_else(PoisonError::into_inner))(&request);
+            seen.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+            step
         };
-        seen.lock().unwrap_or_else(PoisonError::into_inner).push(request);
         match step {
             Step::Close => return None,
             Step::Hang => std::future::pending::<()>().await,

@@ -22,7 +22,7 @@ async fn change_access<T>(
     request: &Request<T>,
     change: AccessChange,
 ) -> Result<(), Status> {
-    Ok(context.caller(request).change_access(change).await?)
+    Ok(context.caller_once(request)?.change_access(change).await?)
 }
 
 fn permission(grant: &Grant) -> Permission {
@@ -87,7 +87,7 @@ impl Auth for Services {
     }
 
     async fn user_add(&self, request: Request<pb::AuthUserAddRequest>) -> Reply<pb::AuthUserAddResponse> {
-        let caller = self.context.caller(&request);
+        let caller = self.context.caller_once(&request)?;
         let pb::AuthUserAddRequest { name, password, options, hashed_password } = request.into_inner();
         let no_password = options.is_some_and(|UserAddOptions { no_password }| no_password);
         let added = if !no_password && !hashed_password.is_empty() && password.is_empty() {
@@ -127,7 +127,7 @@ impl Auth for Services {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Reply<pb::AuthUserChangePasswordResponse> {
-        let caller = self.context.caller(&request);
+        let caller = self.context.caller_once(&request)?;
         let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request.into_inner();
         let changed = if !hashed_password.is_empty() && password.is_empty() {
             let hash = hash(&hashed_password)?;

@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use kvorum_etcd_proto::etcdserverpb::ResponseHeader;
 use tokio::runtime::Handle;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use crate::etcd_api::envelope::Envelope;
 use crate::etcd_api::interceptor::deadline;
+use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Credentials, Service};
 
 /// The service layer, with what answers to etcd's clients carry besides.
@@ -33,6 +35,26 @@ impl Context {
         let caller =
             self.service.caller(credentials).during(visit.clone()).with_pass(envelope.pass().cloned());
         caller.staying(deadline(request.metadata().as_ref()))
+    }
+
+    /// Returns [`Self::caller`] for a write that may carry an idempotency key with a stamp, as those of
+    /// Kvorum's own client do. A key without a stamp is ignored, as etcd ignores it.
+    ///
+    /// # Errors
+    /// As [`Caller::stamped_idempotency`].
+    pub(super) fn caller_once<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let caller = self.caller(request);
+        let given = |name: &'static str| request.metadata().get(name).map(MetadataValue::as_encoded_bytes);
+        let Some(stamp) = given(STAMP_HEADER) else { return Ok(caller) };
+        Ok(caller.once(caller.stamped_idempotency(given(KEY_HEADER), Some(stamp))?))
+    }
+
+    /// Adds a stamp to the metadata of `response`, if the cluster issues stamps.
+    pub(super) fn stamped<T>(&self, mut response: Response<T>) -> Response<T> {
+        if let Some(Ok(stamp)) = self.service.stamp().map(MetadataValue::try_from) {
+            response.metadata_mut().insert(STAMP_HEADER, stamp);
+        }
+        response
     }
 
     /// The layer that carries requests out, for what is no caller's.

@@ -114,7 +114,7 @@ impl Kv for Services {
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Reply<pb::TxnResponse> {
-        let caller = self.context.caller(&request);
+        let caller = self.context.caller_once(&request)?;
         let request = request.into_inner();
         let consistency = consistency(convert::may_be_behind(&request));
         let txn = convert::txn(request, caller.limits().max_txn_ops)?;

@@ -25,8 +25,10 @@ const RENEWALS_AHEAD: usize = 2;
 #[tonic::async_trait]
 impl Lease for Services {
     async fn lease_grant(&self, request: Request<pb::LeaseGrantRequest>) -> Reply<pb::LeaseGrantResponse> {
-        let caller = self.context.caller(&request);
-        let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
+        let pb::LeaseGrantRequest { id, ttl } = *request.get_ref();
+        // Without an id, each attempt draws its own and so proposes another command.
+        let caller =
+            if id == 0 { self.context.caller(&request) } else { self.context.caller_once(&request)? };
         let granted = caller.lease_grant(id, ttl).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: Some(self.context.header(granted.revision)),

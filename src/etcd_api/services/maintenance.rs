@@ -98,7 +98,7 @@ fn fold(hash: u64) -> u32 {
 #[tonic::async_trait]
 impl Maintenance for Services {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
-        let caller = self.context.caller(&request);
+        let caller = self.context.caller_once(&request)?;
         let pb::AlarmRequest { action, member_id: member, alarm } = *request.get_ref();
         let action =
             AlarmAction::try_from(action).map_err(|_| Status::unknown("etcdserver: unknown method"))?;
@@ -115,10 +115,9 @@ impl Maintenance for Services {
             }
         };
         let header = Some(self.context.header(revision));
-        Ok(Response::new(pb::AlarmResponse {
-            header,
-            alarms: alarms.into_iter().map(alarm_member).collect(),
-        }))
+        let alarms = alarms.into_iter().map(alarm_member).collect();
+        // `kvorum migrate` speaks only this API, and gets its stamps here.
+        Ok(self.context.stamped(Response::new(pb::AlarmResponse { header, alarms })))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {

@@ -19,6 +19,7 @@ const MAX_MESSAGE_CHARS: usize = 512;
 pub(super) fn of(error: &Error) -> Status {
     let (code, message) = match error {
         Error::Invalid(_) | Error::IdempotencyMismatch => return ours(Code::InvalidArgument, error),
+        Error::StaleStamp => return ours(Code::Aborted, error),
         Error::TooLarge { .. } => return request_too_large(),
         Error::NotFound(_) => return ours(Code::NotFound, error),
         Error::Unauthorized(_) | Error::ReadOnly { .. } => return ours(Code::PermissionDenied, error),

@@ -22,7 +22,9 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{Context, status};
-use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
+use crate::command::{
+    Compare, DeleteOp, Idempotency, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome,
+};
 use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::etcd_api::refusals::refused_by;
@@ -346,7 +348,30 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
     })?;
     let mut idempotency = caller.idempotency(Bytes::copy_from_slice(&token))?;
     idempotency.expires_at_ms = REMEMBERED_MS;
-    until_known(|| caller.txn(txn.clone(), Some(idempotency.clone()), Consistency::Linearizable)).await
+    let is_retry = AtomicBool::new(false);
+    let attempt = |idempotency: Idempotency| {
+        let (txn, is_retry) = (txn.clone(), &is_retry);
+        async move {
+            let outcome = caller.txn(txn, Some(idempotency), Consistency::Linearizable).await;
+            is_retry.fetch_or(matches!(outcome, Err(Error::Unknown { .. })), Ordering::Relaxed);
+            outcome
+        }
+    };
+    // The first stamp is stale if this node was far behind. It has caught up once it has applied the
+    // rejection.
+    for _ in 0..2 {
+        idempotency.stamp = caller.stamp_index();
+        match until_known(|| attempt(idempotency.clone())).await {
+            Err(Error::StaleStamp) if is_retry.load(Ordering::Relaxed) => {
+                return Err(Error::Unknown {
+                    reason: "its idempotency key may have been forgotten".to_owned(),
+                });
+            }
+            Err(Error::StaleStamp) => {}
+            known => return known,
+        }
+    }
+    Err(Error::unavailable("this node is too far behind the leader"))
 }
 
 /// Repeats a write that may be repeated, until its outcome is known.

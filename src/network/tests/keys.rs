@@ -117,6 +117,30 @@ fn reads_are_conditional_with_entity_tags() {
 }
 
 #[test]
+fn stamp_is_issued_renewed_and_checked() {
+    let t = Fixture::new();
+    // A quota waits for the feature level, which has stamps too.
+    assert_eq!(t.call("PUT", "/v1/quotas/team", r#"{"limit_bytes":9}"#).status, 200);
+    let stamp = t.call("GET", "/v1/stamp", "").json()["stamp"].as_str().unwrap().to_owned();
+    let put = |stamp: &str| {
+        t.call_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t"), ("X-Kvorum-Stamp", stamp)], "v")
+    };
+    let (cluster, index) = stamp.split_once('-').unwrap();
+    put(&format!("1-{index}")).error(409, "stale_stamp");
+    put(&format!("{cluster}-{}", u64::MAX)).error(409, "stale_stamp");
+    for malformed in ["", "7", "x-1", &format!("{cluster}--1")] {
+        put(malformed).error(400, "invalid_request");
+    }
+    t.call_with("PUT", "/v1/kv/k", &[("X-Kvorum-Stamp", &stamp)], "v").error(400, "invalid_request");
+
+    let first = put(&stamp);
+    assert_eq!(first.status, 201);
+    assert!(first.header("x-kvorum-stamp").is_some_and(|renewed| renewed != stamp));
+    let plain = t.call_with("PUT", "/v1/kv/k", &[("Idempotency-Key", "t")], "v");
+    assert_eq!((plain.json(), plain.header("x-kvorum-stamp")), (first.json(), None));
+}
+
+#[test]
 fn deletes_and_puts_are_idempotent_with_a_key() {
     let t = Fixture::new();
     let token = [("Idempotency-Key", "p")];

@@ -7,7 +7,7 @@
 
 use super::Caller;
 use crate::access::Request;
-use crate::command::{Alarm, AlarmKind, Command, OutcomeResult, Write};
+use crate::command::{Alarm, AlarmKind, Command, Idempotency, OutcomeResult, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 
@@ -33,7 +33,12 @@ impl Caller {
         // own again.
         let own = (kind == AlarmKind::NoSpace && !raised).then_some(AlarmKind::LowDisk);
         for kind in own.into_iter().chain([kind]) {
-            let outcome = self.write(Command::of(Write::Alarm { kind, member, raised })).await?;
+            // Each command needs its own idempotency key. No client can send one with a NUL byte.
+            let idempotency = self.idempotency.as_deref().filter(|_| Some(kind) == own).map(|given| {
+                Idempotency { token: [given.token.as_ref(), b"\0"].concat().into(), ..given.clone() }
+            });
+            let command = Command { idempotency, ..Command::of(Write::Alarm { kind, member, raised }) };
+            let outcome = self.write(command).await?;
             let OutcomeResult::Alarm { was_raised } = outcome.result else {
                 return Err(self.service.node.unexpected("an alarm"));
             };

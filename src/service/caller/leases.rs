@@ -130,6 +130,9 @@ impl Caller {
                     if !more {
                         return Ok(outcome.revision);
                     }
+                    if self.idempotency.is_some() {
+                        return self.wait_until_revoked(id, outcome.revision, deadline).await;
+                    }
                     ended = Some(outcome.revision);
                 }
                 // Ending it goes on with the leader's ticks, which may come first.
@@ -145,10 +148,22 @@ impl Caller {
             let gone = applied.wait_for(|_| store.leases().get(id).is_none());
             let _ = tokio::time::timeout(ASK_AGAIN, gone).await;
             if Instant::now() >= deadline {
-                return Err(Error::StillRunning(format!(
-                    "lease {id} has ended; its keys are still being removed, which goes on by itself"
-                )));
+                return Err(still_revoking(id));
             }
+        }
+    }
+
+    /// Waits until the leader has removed the remaining keys of a lease that was revoked at `revision`.
+    ///
+    /// It proposes nothing: `revision` may be the remembered outcome of a late duplicate, and a second
+    /// revocation could hit a new lease with the same id.
+    async fn wait_until_revoked(&self, id: i64, revision: i64, deadline: Instant) -> Result<i64, Error> {
+        let node = &self.service.node;
+        let mut applied = node.store.watch_applied();
+        let gone = applied.wait_for(|_| node.store.leases().get(id).is_none_or(|lease| !lease.ending));
+        match tokio::time::timeout_at(deadline, gone).await {
+            Ok(Ok(_)) => Ok(node.revision().max(revision)),
+            Ok(Err(_)) | Err(_) => Err(still_revoking(id)),
         }
     }
 
@@ -249,6 +264,12 @@ impl Caller {
         }
         Ok((node.revision(), ids))
     }
+}
+
+fn still_revoking(id: i64) -> Error {
+    Error::StillRunning(format!(
+        "lease {id} has ended; its keys are still being removed, which goes on by itself"
+    ))
 }
 
 /// All keys attached to a lease; `None` if there is not enough room for them.

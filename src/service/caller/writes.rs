@@ -1,5 +1,7 @@
 //! Writes of a caller: checked, judged and let in.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::Caller;
@@ -30,7 +32,51 @@ impl Caller {
         }
         let ttl =
             u64::try_from(self.service.node.config.serving.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl })
+        Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl, stamp: None })
+    }
+
+    /// Parses the idempotency key and the stamp of a request, of which either may be absent.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a malformed key or stamp, or a stamp without a key. [`Error::StaleStamp`] for a
+    /// stamp of another cluster, and [`Error::Unavailable`] for any stamp while this node has no cluster.
+    pub fn stamped_idempotency(
+        &self,
+        key: Option<&[u8]>,
+        stamp: Option<&[u8]>,
+    ) -> Result<Option<Idempotency>, Error> {
+        let Some(key) = key else {
+            let message = "X-Kvorum-Stamp has no effect without an Idempotency-Key; send both";
+            return stamp.map_or(Ok(None), |_| Err(Error::Invalid(message.to_owned())));
+        };
+        let idempotency = self.idempotency(Bytes::copy_from_slice(key))?;
+        let stamp = stamp.map(|stamp| self.service.parse_stamp(stamp)).transpose()?;
+        Ok(Some(Idempotency { stamp, ..idempotency }))
+    }
+
+    /// Returns a stamp; `None` while the cluster's feature level has no stamps. It needs no permission.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if this node has none and reaches no leader.
+    pub async fn stamp(&self) -> Result<Option<String>, Error> {
+        if let Some(stamp) = self.service.stamp() {
+            return Ok(Some(stamp));
+        }
+        // A node that is catching up may not have applied the feature level yet.
+        self.catch_up(Consistency::Linearizable, self.deadline()).await?;
+        Ok(self.service.stamp())
+    }
+
+    /// Returns the log index of a stamp issued now, for writes that the node itself retries.
+    pub fn stamp_index(&self) -> Option<u64> {
+        self.service.stamp_index()
+    }
+
+    /// Returns the same caller, whose write carries `idempotency`. Use it for one request, and only for one
+    /// that proposes the same command on each attempt.
+    #[must_use]
+    pub fn once(&self, idempotency: Option<Idempotency>) -> Self {
+        Self { idempotency: idempotency.map(Arc::new), ..self.clone() }
     }
 
     /// Commits and applies `command` and returns what it did.
@@ -39,7 +85,10 @@ impl Caller {
     /// When that is not allowed, a limit is exceeded, the condition does not hold, or the
     /// cluster can't carry it out. [`Error::Unknown`] alone means that it may still
     /// happen; with any other error it certainly does not.
-    pub async fn write(&self, command: Command) -> Result<Outcome, Error> {
+    pub async fn write(&self, mut command: Command) -> Result<Outcome, Error> {
+        if let Some(idempotency) = &self.idempotency {
+            command.idempotency.get_or_insert_with(|| Idempotency::clone(idempotency));
+        }
         // All others are checked by the calls that make them.
         if let Subject::Key { key, value_bytes, .. } = command.write.traits().subject {
             check_key(key, self.limits())?;

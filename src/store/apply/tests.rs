@@ -20,6 +20,7 @@ mod answers;
 mod leases;
 mod members;
 mod quotas;
+mod stamps;
 
 const TERM: u64 = 3;
 
@@ -33,7 +34,7 @@ fn apply_with(
     access: &mut Access,
     proposal: &Proposal,
 ) -> Result<Outcome, StorageError> {
-    let context = Context { proposal, term: TERM, wants_answer: true };
+    let context = Context { proposal, term: TERM, index: 1, wants_answer: true };
     let (_, command) = decode(proposal)?.remove(0);
     match command {
         Ok(command) => apply(session, access, &command, context),
@@ -128,8 +129,12 @@ const MISMATCH: OutcomeResult = OutcomeResult::Rejected(Rejection::IdempotencyMi
 
 /// The command under a token that was proposed at `now` and lives for `lifetime`.
 fn once(token: &'static str, now: u64, lifetime: u64, command: Command) -> Command {
-    let idempotency =
-        Idempotency { token: token.into(), proposed_at_ms: now, expires_at_ms: now.saturating_add(lifetime) };
+    let idempotency = Idempotency {
+        token: token.into(),
+        proposed_at_ms: now,
+        expires_at_ms: now.saturating_add(lifetime),
+        stamp: None,
+    };
     Command { idempotency: Some(idempotency), ..command }
 }
 
@@ -366,6 +371,7 @@ fn expired_tokens_are_cleared_in_the_order_of_expiry_a_few_at_a_time() {
             token: name(number).into(),
             proposed_at_ms: now,
             expires_at_ms: now + 1 + number % 7,
+            stamp: None,
         }),
         ..Command::put("k", "v")
     };

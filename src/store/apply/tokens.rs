@@ -1,13 +1,20 @@
 //! Carries commands with idempotency keys out once, and remembers what came of them for a while.
 //!
 //! A token is the key as it is stored. Tokens grow old by a clock that is part of the state.
+//!
+//! Stamps keep a write from executing twice after its token is forgotten (I8). A stamp is a log index that
+//! was applied before the write was first sent, so every attempt is applied at a higher index. A token
+//! records the last index at which it was used with a stamp, and the *horizon* is the highest index of a
+//! forgotten token. An unknown token whose stamp is at or above the horizon has therefore never been used
+//! since the stamp was issued. With a lower stamp it may have been, and the write is rejected.
 
 use bytes::{BufMut, Bytes};
 
 use super::{Access, Context, MAX_ANSWER_BYTES, carry_out, corrupt, refused, why_alarmed};
-use crate::codec::{DecodeError, Reader, put_bytes};
+use crate::codec::{DecodeError, Reader, put_bytes, read_versioned, versioned};
 use crate::command::{Command, Idempotency, Outcome, OutcomeResult, Rejection};
 use crate::error::StorageError;
+use crate::mutants::Mutant;
 use crate::mvcc::{Room, Store, WriteSession};
 
 // The limits here are part of what the log means: `tests/agreement.rs`.
@@ -19,6 +26,8 @@ pub(super) const TOKEN: u8 = b't';
 pub(super) const EXPIRY: u8 = b'e';
 /// The replicated clock and the number of tokens.
 const CLOCK: &[u8] = b"c";
+/// The highest log index at which a token that is now forgotten was used with a stamp.
+const HORIZON: &[u8] = b"h";
 /// How many tokens are remembered at most; the one that expires first makes room.
 pub(super) const MAX_TOKENS: u64 = 1 << 20;
 /// How many expired tokens one command clears at most, so that a burst of them
@@ -40,6 +49,11 @@ pub(super) fn carry_out_once(
     idempotency: &Idempotency,
     context: Context<'_>,
 ) -> Result<Outcome, StorageError> {
+    // This log never issued such a stamp, so the horizon says nothing about it.
+    if idempotency.stamp.is_some_and(|stamp| stamp >= context.index) {
+        return Ok(refused(session, Rejection::StaleStamp));
+    }
+    let last_use = idempotency.stamp.map(|_| Bytes::from(versioned(TOKEN_VERSION, &context.index)));
     let mut book = TokenBook::load(session)?;
     // The replicated clock never goes back, whichever node's clock proposed.
     book.clock = book.clock.max(idempotency.proposed_at_ms);
@@ -50,7 +64,12 @@ pub(super) fn carry_out_once(
     if let Some(stored) = session.dedup_get(&name)? {
         let known =
             Token::decode(stored).map_err(|source| corrupt("a remembered idempotency key", source))?;
+        let key = expiry_key(known.expires_at, &idempotency.token);
         if known.expires_at > book.clock {
+            // This attempt's stamp may be newer than the first use, and another attempt may still carry it.
+            if let Some(last_use) = last_use {
+                session.dedup_put(key, last_use);
+            }
             book.save(session);
             return Ok(if known.fingerprint == fingerprint {
                 known.outcome
@@ -59,8 +78,16 @@ pub(super) fn carry_out_once(
             });
         }
         // Whole, also if nothing is remembered in its place.
+        let last_use = session.dedup_get(&key)?.unwrap_or_default();
         let (expires_at, token) = (known.expires_at, idempotency.token.clone());
-        book.forget(session, Expiry { key: expiry_key(expires_at, &token), expires_at, token });
+        book.forget(session, Expiry { key, expires_at, token, last_use })?;
+    }
+    if let Some(stamp) = idempotency.stamp
+        && stamp < horizon(session)?
+        && !Mutant::LateDuplicate.is_awake()
+    {
+        book.save(session);
+        return Ok(refused(session, Rejection::StaleStamp));
     }
     // Not remembered: once the alarm is disarmed, the same may be asked for again.
     if let Some(rejection) = why_alarmed(session, &command.write) {
@@ -90,10 +117,20 @@ pub(super) fn carry_out_once(
     };
     let token = Token { fingerprint, expires_at, outcome: kept };
     session.dedup_put(name, token.encode().into());
-    session.dedup_put(expiry_key(expires_at, &idempotency.token), Bytes::new());
+    session.dedup_put(expiry_key(expires_at, &idempotency.token), last_use.unwrap_or_default());
     book.count += 1;
     book.save(session);
     Ok(outcome)
+}
+
+/// Returns the horizon; zero until a token that was used with a stamp is forgotten.
+fn horizon(session: &WriteSession<'_>) -> Result<u64, StorageError> {
+    session.dedup_get(HORIZON)?.map_or(Ok(0), read_index)
+}
+
+fn read_index(stored: Bytes) -> Result<u64, StorageError> {
+    read_versioned(stored, "log index", TOKEN_VERSION, |r| r.u64("log index"))
+        .map_err(|source| corrupt("the log index of an idempotency key", source))
 }
 
 pub(super) fn expiry_key(expires_at: u64, token: &[u8]) -> Bytes {
@@ -183,7 +220,7 @@ impl TokenBook {
     fn clear_expired(&mut self, session: &mut WriteSession<'_>) -> Result<(), StorageError> {
         for _ in 0..CLEARED_PER_COMMAND {
             match first_to_expire(session)? {
-                Some(first) if first.expires_at <= self.clock => self.forget(session, first),
+                Some(first) if first.expires_at <= self.clock => self.forget(session, first)?,
                 Some(_) | None => break,
             }
         }
@@ -195,15 +232,20 @@ impl TokenBook {
         if self.count >= MAX_TOKENS
             && let Some(first) = first_to_expire(session)?
         {
-            self.forget(session, first);
+            self.forget(session, first)?;
         }
         Ok(())
     }
 
-    fn forget(&mut self, session: &mut WriteSession<'_>, expiry: Expiry) {
+    fn forget(&mut self, session: &mut WriteSession<'_>, expiry: Expiry) -> Result<(), StorageError> {
+        // Tokens expire in another order than they were last used in.
+        if !expiry.last_use.is_empty() && read_index(expiry.last_use.clone())? > horizon(session)? {
+            session.dedup_put(Bytes::from_static(HORIZON), expiry.last_use);
+        }
         session.dedup_delete(expiry.key);
         session.dedup_delete([&[TOKEN], expiry.token.as_ref()].concat().into());
         self.count = self.count.saturating_sub(1);
+        Ok(())
     }
 }
 
@@ -212,11 +254,13 @@ struct Expiry {
     key: Bytes,
     expires_at: u64,
     token: Bytes,
+    /// The encoded log index at which the token was last used with a stamp; empty if it never was.
+    last_use: Bytes,
 }
 
 fn first_to_expire(session: &mut WriteSession<'_>) -> Result<Option<Expiry>, StorageError> {
-    let Some((key, _)) = session.dedup_first(&[EXPIRY])? else { return Ok(None) };
+    let Some((key, last_use)) = session.dedup_first(&[EXPIRY])? else { return Ok(None) };
     let (expires_at, token) =
         read_expiry_key(key.clone()).map_err(|source| corrupt("an idempotency expiry", source))?;
-    Ok(Some(Expiry { key, expires_at, token }))
+    Ok(Some(Expiry { key, expires_at, token, last_use }))
 }

@@ -43,7 +43,12 @@ async fn an_empty_state_knows_nothing_and_stays_so() {
 #[tokio::test]
 async fn idempotency_keys_survive_restarts_and_snapshots() {
     let command = |now: u64| Command {
-        idempotency: Some(Idempotency { token: "t".into(), proposed_at_ms: now, expires_at_ms: now + 1000 }),
+        idempotency: Some(Idempotency {
+            token: "t".into(),
+            proposed_at_ms: now,
+            expires_at_ms: now + 1000,
+            stamp: None,
+        }),
         ..Command::put("k", format!("{}", now / 1_000_000))
     };
     let node = Node::new();

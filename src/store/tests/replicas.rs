@@ -44,6 +44,7 @@ fn commands() -> impl Strategy<Value = Command> {
             token: vec![token].into(),
             proposed_at_ms,
             expires_at_ms: proposed_at_ms + lifetime,
+            stamp: (lifetime % 2 == 0).then_some(proposed_at_ms % 16),
         },
     ));
     let author = prop_oneof![
@@ -179,7 +180,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn commands_mean_the_same_alone_and_in_an_entry_that_they_share(commands in small_writes()) {
+    fn commands_mean_the_same_alone_and_in_an_entry_that_they_share(mut commands in small_writes()) {
+        // A stamp is compared with log indexes, which differ between the two logs.
+        for idempotency in commands.iter_mut().filter_map(|command| command.idempotency.as_mut()) {
+            idempotency.stamp = None;
+        }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let (alone, together) = (Node::new(), Node::new());
@@ -332,7 +337,7 @@ async fn deletions_of_large_values_take_no_room() {
 fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
     use crate::store::state_machine::batch::is_large;
 
-    let token = Idempotency { token: "t".into(), proposed_at_ms: 0, expires_at_ms: 1 };
+    let token = Idempotency { token: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None };
     let small = [
         Command::put("k", "v"),
         Command::put("k", "v").only_if(Condition::Absent),

@@ -9,10 +9,11 @@ use super::{ALARMS, Callers, SECRET, attach_a_key, base64, fast, guard, set_alar
 use crate::support::cluster::TestCluster;
 
 /// The calls over HTTP that everybody may make: they tell of no key.
-const OPEN: [&str; 8] = [
+const OPEN: [&str; 9] = [
     "GET /health",
     "GET /ready",
     "GET /version",
+    "GET /v1/stamp",
     "GET /metrics",
     "GET /metrics/prometheus",
     "GET /",

@@ -173,18 +173,21 @@ fn mark(events: &[Event]) -> Option<Bytes> {
 fn same_change(revision: i64, events: Vec<Event>) -> pb::TxnRequest {
     let first = events.first().map(|event| is_to_come(revision, event));
     let operations = events.into_iter().filter_map(operation).collect();
-    pb::TxnRequest { compare: first.into_iter().collect(), success: nested(operations), failure: Vec::new() }
+    pb::TxnRequest { compare: first.unwrap_or_default(), success: nested(operations), failure: Vec::new() }
 }
 
-/// Holds as long as the event has not happened.
-fn is_to_come(revision: i64, event: &Event) -> pb::Compare {
-    let key = event.kv.as_ref().map(|kv| kv.key.clone()).unwrap_or_default();
-    let (result, target, operand) = if is_deletion(event) {
-        (CompareResult::Greater, CompareTarget::Version, TargetUnion::Version(0))
+/// Returns compares that hold until the event has happened, and fail whatever happens to its key later.
+///
+/// The exception is the creation of a key, which can't be told from a later deletion of it.
+fn is_to_come(revision: i64, event: &Event) -> Vec<pb::Compare> {
+    let (key, version) = event.kv.as_ref().map(|kv| (kv.key.clone(), kv.version)).unwrap_or_default();
+    let is_older =
+        compare(key.clone(), CompareResult::Less, CompareTarget::Mod, TargetUnion::ModRevision(revision));
+    if is_deletion(event) || version > 1 {
+        vec![compare(key, CompareResult::Greater, CompareTarget::Version, TargetUnion::Version(0)), is_older]
     } else {
-        (CompareResult::Less, CompareTarget::Mod, TargetUnion::ModRevision(revision))
-    };
-    compare(key, result, target, operand)
+        vec![is_older]
+    }
 }
 
 /// A condition on one key.
@@ -292,6 +295,17 @@ mod tests {
     }
 
     #[test]
+    fn deletion_and_update_need_a_key_that_exists_and_is_older() {
+        let mut update = event(EventType::Put, "a");
+        update.kv.as_mut().unwrap().version = 2;
+        for event in [update, event(EventType::Delete, "a")] {
+            let compares = same_change(9, vec![event]).compare;
+            let operands: Vec<_> = compares.into_iter().filter_map(|compare| compare.target_union).collect();
+            assert_eq!(operands, [TargetUnion::Version(0), TargetUnion::ModRevision(9)]);
+        }
+    }
+
+    #[test]
     fn a_change_that_is_sent_with_the_one_before_it_waits_for_that() {
         let step = |revision, events: Vec<Event>| {
             let bytes = 0;
@@ -302,7 +316,7 @@ mod tests {
         let (first, next) = (step(9, puts), step(10, vec![event(EventType::Delete, "a")]));
         assert_eq!(next.after(None), next.txn);
         let txn = next.after(Some(&first));
-        let [_, waits] = &txn.compare[..] else { panic!("{txn:?}") };
+        let [_, _, waits] = &txn.compare[..] else { panic!("{txn:?}") };
         assert_eq!((&waits.key[..], waits.result), (&b"b"[..], i32::from(CompareResult::Equal)));
         assert_eq!(waits.target_union, Some(TargetUnion::ModRevision(9)));
         assert_eq!(next.mark, None, "a deletion leaves no trace");

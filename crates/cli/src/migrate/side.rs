@@ -1,8 +1,9 @@
 //! One side of a migration: a cluster that speaks etcd's API, whichever it is.
 //!
 //! Calls go to one node until that fails, and then to the next one. They are repeated for a minute, so
-//! that neither an election nor a restart ends a migration. All that is asked for here can be repeated:
-//! writes say in their compares whether they have been carried out already.
+//! that neither an election nor a restart ends a migration. A write to Kvorum carries an idempotency key and
+//! a stamp, so it executes once however late a duplicate arrives. etcd has neither: there, transactions say
+//! in their compares whether they have been carried out already.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use kvorum_client::new_idempotency_key;
 use kvorum_client_tls::{Fault, Tls};
 use kvorum_etcd_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
@@ -19,11 +21,11 @@ use pb::maintenance_client::MaintenanceClient;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::connect::channel;
 use crate::failure::{Exit, Failure};
@@ -37,6 +39,10 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const ATTEMPT: Duration = Duration::from_secs(30);
 /// Before the next node is asked.
 const PAUSE: Duration = Duration::from_millis(200);
+/// The metadata key of a stamp, in Kvorum's responses to `Alarm` and in writes.
+const STAMP: &str = "x-kvorum-stamp";
+/// How long a stamp is used for new writes.
+const STAMP_MAX_AGE: Duration = Duration::from_secs(5);
 /// The longest message that is taken: a revision comes whole, however much it changes.
 const MOST_BYTES: usize = 1 << 30;
 
@@ -95,6 +101,8 @@ pub(super) struct Side {
     credentials: Credentials,
     /// `None` until somebody has logged in.
     badge: Mutex<Option<Badge>>,
+    /// When the cluster was last asked for a stamp, and the stamp if it issues any.
+    stamp: tokio::sync::Mutex<Option<(Instant, Option<AsciiMetadataValue>)>>,
 }
 
 /// Defines calls of one request and one answer, by the client that has them.
@@ -106,6 +114,19 @@ macro_rules! calls {
                 async move { $client::new(calls).max_decoding_message_size(MOST_BYTES).$name(request).await }
             };
             self.call(PATIENCE, ask).await
+        }
+    )*};
+}
+
+/// Defines writes as `calls!` defines reads.
+macro_rules! writes {
+    ($($client:ident.$name:ident: $request:ident, $answer:ident;)*) => {$(
+        pub(super) async fn $name(&self, request: pb::$request) -> Result<pb::$answer, Status> {
+            let ask = move |calls: Calls, metadata| {
+                let request = Request::from_parts(metadata, Extensions::new(), again(&request));
+                async move { $client::new(calls).max_decoding_message_size(MOST_BYTES).$name(request).await }
+            };
+            self.write(ask).await
         }
     )*};
 }
@@ -123,24 +144,28 @@ impl Side {
     ) -> Result<Self, Failure> {
         let node = |address: &String| Ok((address.clone(), channel(address, tls)?));
         let nodes = addresses.iter().map(node).collect::<Result<Vec<_>, Failure>>()?;
-        Ok(Self { name, nodes, current: AtomicUsize::new(0), credentials, badge: Mutex::new(None) })
+        let (current, badge, stamp) = Default::default();
+        Ok(Self { name, nodes, current, credentials, badge, stamp })
     }
 
     calls! {
         KvClient.range: RangeRequest, RangeResponse;
-        KvClient.txn: TxnRequest, TxnResponse;
-        LeaseClient.lease_grant: LeaseGrantRequest, LeaseGrantResponse;
         LeaseClient.lease_leases: LeaseLeasesRequest, LeaseLeasesResponse;
         LeaseClient.lease_time_to_live: LeaseTimeToLiveRequest, LeaseTimeToLiveResponse;
-        MaintenanceClient.alarm: AlarmRequest, AlarmResponse;
         AuthClient.user_list: AuthUserListRequest, AuthUserListResponse;
         AuthClient.user_get: AuthUserGetRequest, AuthUserGetResponse;
+        AuthClient.role_list: AuthRoleListRequest, AuthRoleListResponse;
+        AuthClient.role_get: AuthRoleGetRequest, AuthRoleGetResponse;
+    }
+
+    writes! {
+        KvClient.txn: TxnRequest, TxnResponse;
+        LeaseClient.lease_grant: LeaseGrantRequest, LeaseGrantResponse;
+        MaintenanceClient.alarm: AlarmRequest, AlarmResponse;
         AuthClient.user_add: AuthUserAddRequest, AuthUserAddResponse;
         AuthClient.user_delete: AuthUserDeleteRequest, AuthUserDeleteResponse;
         AuthClient.user_grant_role: AuthUserGrantRoleRequest, AuthUserGrantRoleResponse;
         AuthClient.user_revoke_role: AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse;
-        AuthClient.role_list: AuthRoleListRequest, AuthRoleListResponse;
-        AuthClient.role_get: AuthRoleGetRequest, AuthRoleGetResponse;
         AuthClient.role_add: AuthRoleAddRequest, AuthRoleAddResponse;
         AuthClient.role_delete: AuthRoleDeleteRequest, AuthRoleDeleteResponse;
         AuthClient.role_grant_permission: AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse;
@@ -193,6 +218,55 @@ impl Side {
                 .await
         };
         self.call(PATIENCE, ask).await
+    }
+
+    /// Sends a write like [`Self::call`], with the same idempotency key and stamp on every attempt.
+    async fn write<T, F>(&self, ask: impl Fn(Calls, MetadataMap) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let key = AsciiMetadataValue::try_from(new_idempotency_key()).expect("hexadecimal digits are ASCII");
+        for max_age in [STAMP_MAX_AGE, Duration::ZERO] {
+            let mut metadata = MetadataMap::new();
+            if let Some(stamp) = self.stamp(max_age).await? {
+                metadata.insert("idempotency-key", key.clone());
+                metadata.insert(STAMP, stamp);
+            }
+            let attempts = AtomicUsize::new(0);
+            let attempt = |calls| {
+                attempts.fetch_add(1, Ordering::Relaxed);
+                ask(calls, metadata.clone())
+            };
+            match self.call(PATIENCE, attempt).await {
+                // The stamp is stale. A new one is safe only if no earlier attempt can have executed.
+                Err(status) if status.code() == Code::Aborted && !metadata.is_empty() => {
+                    if attempts.load(Ordering::Relaxed) > 1 {
+                        return Err(Status::aborted(
+                            "the outcome of a write is unknown: its response was lost, and the cluster no \
+                             longer remembers whether it was executed",
+                        ));
+                    }
+                }
+                outcome => return outcome,
+            }
+        }
+        Err(Status::aborted("a new stamp was rejected as stale; raise the cluster's --idempotency-ttl-ms"))
+    }
+
+    /// Returns a stamp that was received less than `max_age` ago; `None` if the cluster issues none.
+    async fn stamp(&self, max_age: Duration) -> Result<Option<AsciiMetadataValue>, Status> {
+        // Held during the request, so that concurrent writes share one.
+        let mut cached = self.stamp.lock().await;
+        if let Some((_, stamp)) = cached.as_ref().filter(|(received, _)| received.elapsed() < max_age) {
+            return Ok(stamp.clone());
+        }
+        let ask = |calls: Calls| async move {
+            let response = MaintenanceClient::new(calls).alarm(pb::AlarmRequest::default()).await?;
+            Ok(Response::new(response.metadata().get(STAMP).cloned()))
+        };
+        let stamp = self.call(PATIENCE, ask).await?;
+        *cached = Some((Instant::now(), stamp.clone()));
+        Ok(stamp)
     }
 
     /// Asks one node after another until one answers.

@@ -108,21 +108,14 @@ async fn refusals_have_types_and_codes() {
 }
 
 #[tokio::test]
-async fn a_change_whose_answer_was_lost_is_done_when_it_is_so_already() {
-    for (words, again) in [
-        ("etcdserver: user name is empty", "enable"),
-        ("etcdserver: user name not found", "user/delete"),
-        ("etcdserver: role name already exists", "role/add"),
-    ] {
-        let node = Scripted::steps([Step::Close, refusal(9, words)]).await;
-        let client = client(&node);
-        let outcome = match again {
-            "enable" => client.auth_enable().await,
-            "role/add" => client.role_add("app").await,
-            _ => client.user_delete("bob").await,
-        };
-        assert_eq!((outcome, node.requests().len()), (Ok(()), 2), "{again}");
-    }
+async fn retried_change_reports_the_outcome_that_the_cluster_remembers() {
+    let node = Scripted::steps([Step::Close, Step::reply(200, "{}")]).await;
+    assert_eq!((client(&node).role_add("app").await, node.requests().len()), (Ok(()), 2));
+    let node = Scripted::steps([Step::Close, refusal(9, "etcdserver: role name already exists")]).await;
+    assert_eq!(client(&node).role_add("app").await.unwrap_err().code(), "role_exists");
+    // Somebody else may have enabled authentication, and then the lost attempt can still execute.
+    let node = Scripted::steps([Step::Close, refusal(3, "etcdserver: user name is empty")]).await;
+    assert_eq!(client(&node).auth_enable().await.unwrap_err().code(), "outcome_unknown");
 }
 
 #[tokio::test]

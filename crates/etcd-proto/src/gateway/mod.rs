@@ -79,8 +79,8 @@ where
 
     /// Answers one call; errors are answers too.
     ///
-    /// Of the request's headers `Authorization`, `Grpc-Timeout` and those that start with
-    /// `Grpc-Metadata-` reach the service; so do its extensions.
+    /// Of the request's headers `Authorization`, `Grpc-Timeout`, `Idempotency-Key`, `X-Kvorum-Stamp` and
+    /// those that start with `Grpc-Metadata-` reach the service; so do its extensions.
     pub async fn answer<B>(mut self, request: Request<B>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
@@ -183,7 +183,7 @@ where
 /// The headers of the gRPC request.
 fn metadata(given: &HeaderMap) -> HeaderMap {
     const PREFIX: &str = "grpc-metadata-";
-    const TIMEOUT: &str = "grpc-timeout";
+    const PASSED_ON: [&str; 3] = ["grpc-timeout", "idempotency-key", "x-kvorum-stamp"];
     let mut headers = HeaderMap::new();
     for (name, value) in given {
         let Some(name) = name.as_str().strip_prefix(PREFIX) else { continue };
@@ -199,8 +199,10 @@ fn metadata(given: &HeaderMap) -> HeaderMap {
             headers.entry(name).or_insert_with(|| credentials.clone());
         }
     }
-    if let Some(timeout) = given.get(TIMEOUT) {
-        headers.insert(HeaderName::from_static(TIMEOUT), timeout.clone());
+    for name in PASSED_ON {
+        if let Some(value) = given.get(name) {
+            headers.insert(HeaderName::from_static(name), value.clone());
+        }
     }
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));

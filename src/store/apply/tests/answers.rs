@@ -20,7 +20,7 @@ fn an_answer_is_remembered_or_not_alike_whoever_waits() {
         machine.run(&Command::put("k", vec![7; replaced]));
         machine.run(&Command::put("other", vec![b'z'; sorted]));
         let mut session = machine.store().begin();
-        let context = Context { proposal: &command.encode(), term: TERM, wants_answer };
+        let context = Context { proposal: &command.encode(), term: TERM, index: 1, wants_answer };
         let answer = apply(&mut session, &mut Access::default(), &command, context).unwrap();
         session.commit().unwrap();
         let stored = machine.store().dedup(b"tt").unwrap().unwrap();

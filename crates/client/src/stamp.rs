@@ -1,0 +1,123 @@
+//! Keeps a late duplicate of a write from executing, with an idempotency key and a stamp.
+//!
+//! The cluster remembers a key for a limited time. The stamp, which a node issues before the first attempt,
+//! lets it reject an attempt that arrives after that. The client may replace the stamp only as long as every
+//! attempt is known not to have executed. Without a stamp it does not retry after an ambiguous attempt.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
+use serde::Deserialize;
+
+use crate::call::{Attempt, Call, Reception, Reply};
+use crate::endpoint::Endpoint;
+use crate::{Client, Error};
+
+/// Carries the stamp in a request, and a newer one in its response.
+pub(crate) const STAMP: HeaderName = HeaderName::from_static("x-kvorum-stamp");
+/// The error code of an attempt that was rejected for its stamp.
+pub(crate) const STALE_STAMP: &str = "stale_stamp";
+/// How long a stamp is used for new writes. Safety does not depend on it: an old stamp is only more likely to
+/// turn a lost response into an unknown outcome.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// The stamp that was received last, and when; clones of the client share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct StampCache(Arc<Mutex<Option<(HeaderValue, Instant)>>>);
+
+impl StampCache {
+    /// Keeps the stamp in the headers of a successful response, if there is one.
+    pub(crate) fn learn(&self, headers: &HeaderMap) {
+        if let Some(stamp) = headers.get(STAMP) {
+            self.set(Some(stamp.clone()));
+        }
+    }
+
+    fn set(&self, stamp: Option<HeaderValue>) {
+        *self.lock() = stamp.map(|stamp| (stamp, Instant::now()));
+    }
+
+    fn get(&self, now: Instant) -> Option<HeaderValue> {
+        let cached = self.lock();
+        let (stamp, received) = cached.as_ref()?;
+        (now.saturating_duration_since(*received) < MAX_AGE).then(|| stamp.clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(HeaderValue, Instant)>> {
+        // It is replaced as a whole.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Deserialize)]
+struct StampBody {
+    stamp: Option<String>,
+}
+
+impl Client {
+    /// Stamps a keyed write and sends it to `endpoint`, again with a new stamp if the first is stale. No
+    /// earlier attempt of the write may be ambiguous. `limit` returns the timeout for a request that starts
+    /// now.
+    pub(crate) async fn stamp_and_attempt<T: Reception>(
+        &self,
+        call: &mut Call,
+        endpoint: &Endpoint,
+        limit: impl Fn(&Call) -> Duration,
+    ) -> Attempt<T> {
+        for cached in [self.stamps.get(Instant::now()), None] {
+            let stamp = match cached {
+                Some(stamp) => Some(stamp),
+                None => match self.request_stamp(endpoint, &limit).await {
+                    Ok(stamp) => stamp,
+                    Err((error, retry_after)) => return Attempt::Refused { error, retry_after },
+                },
+            };
+            call.set_stamp(stamp);
+            match self.attempt(call, endpoint, limit(call)).await {
+                Attempt::Final(error) if error.code() == STALE_STAMP => self.stamps.set(None),
+                attempt @ (Attempt::Done(_)
+                | Attempt::Final(_)
+                | Attempt::Refused { .. }
+                | Attempt::Lost { .. }) => return attempt,
+            }
+        }
+        let message = format!(
+            "{} rejected a new stamp as stale, and the write was not executed; check that \
+             idempotency_ttl_ms is longer than a write takes",
+            endpoint.authority()
+        );
+        Attempt::Refused { error: Error::Unavailable { message }, retry_after: None }
+    }
+
+    /// Asks `endpoint` for a stamp; `None` if it issues none, as during an upgrade from a release without
+    /// them.
+    ///
+    /// # Errors
+    /// Why the node can't serve now, with the delay that it asks for. The write has not been sent.
+    async fn request_stamp(
+        &self,
+        endpoint: &Endpoint,
+        limit: impl Fn(&Call) -> Duration,
+    ) -> Result<Option<HeaderValue>, (Error, Option<Duration>)> {
+        let call = Call::read("/v1/stamp");
+        let stamp = match self.attempt::<Reply>(&call, endpoint, limit(&call)).await {
+            Attempt::Done(reply) => reply.json::<StampBody>().ok().and_then(|body| body.stamp),
+            // If the node rejects this client altogether, the write gets the more useful error.
+            Attempt::Final(_) => None,
+            // To the caller of a write, a timeout would mean that the operation is still running.
+            Attempt::Lost { error: Error::Timeout { message, .. }, retry_after } => {
+                return Err((Error::Unavailable { message }, retry_after));
+            }
+            Attempt::Refused { error, retry_after } | Attempt::Lost { error, retry_after } => {
+                return Err((error, retry_after));
+            }
+        };
+        let stamp = stamp.and_then(|stamp| HeaderValue::try_from(stamp).ok());
+        self.stamps.set(stamp.clone());
+        Ok(stamp)
+    }
+}
+
+#[cfg(test)]
+mod tests;

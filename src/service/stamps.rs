@@ -1,0 +1,58 @@
+//! Issues and parses stamps, which keep a late duplicate of a write from executing (I8).
+//!
+//! A stamp is the cluster id and a log index that a node has applied, as `ID-INDEX`; clients treat it as
+//! opaque. Any node issues one from its local state, because an older index is only rejected sooner. The node
+//! that receives the write checks the cluster id, and `store/apply/tokens.rs` checks the index.
+
+use std::sync::atomic::Ordering;
+
+use super::Service;
+use super::probes::no_leader;
+use crate::command::STAMP_LEVEL;
+use crate::error::Error;
+use crate::store::data_dir::ClusterId;
+
+/// The header, and the gRPC metadata key, that carries an idempotency key.
+pub const KEY_HEADER: &str = "idempotency-key";
+/// The header, and the gRPC metadata key, that carries a stamp in requests and responses.
+pub const STAMP_HEADER: &str = "x-kvorum-stamp";
+
+impl Service {
+    /// Returns a stamp, unless this node has no cluster or its feature level is below [`STAMP_LEVEL`].
+    pub fn stamp(&self) -> Option<String> {
+        let (cluster, index) = (self.node.data.belonging()?.cluster_id, self.stamp_index()?);
+        Some(format!("{cluster}-{index}"))
+    }
+
+    /// Returns the log index of a stamp issued now, unless the feature level is below [`STAMP_LEVEL`].
+    pub fn stamp_index(&self) -> Option<u64> {
+        let index = self.node.store.applied_index().load(Ordering::Acquire);
+        (self.node.feature_level() >= STAMP_LEVEL).then_some(index)
+    }
+
+    /// Returns the log index in a client's stamp.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if it is malformed, [`Error::StaleStamp`] if another cluster issued it, and
+    /// [`Error::Unavailable`] if this node has no cluster to compare it with.
+    pub(super) fn parse_stamp(&self, stamp: &[u8]) -> Result<u64, Error> {
+        let parse = || {
+            let (cluster, index) = std::str::from_utf8(stamp).ok()?.split_once('-')?;
+            Some((cluster.parse::<ClusterId>().ok()?, index.parse().ok()?))
+        };
+        let (cluster, index) = parse().ok_or_else(|| {
+            Error::Invalid(
+                "X-Kvorum-Stamp is malformed; send a value from GET /v1/stamp unchanged".to_owned(),
+            )
+        })?;
+        match self.node.data.belonging() {
+            Some(own) if own.cluster_id == cluster => Ok(index),
+            Some(_) => Err(Error::StaleStamp),
+            // The write must not wait for a cluster, which might be another one than the stamp's.
+            None => Err(match self.consensus.why_no_cluster() {
+                Some(reason) => Error::unavailable(reason).without_cluster(true),
+                None => no_leader(),
+            }),
+        }
+    }
+}

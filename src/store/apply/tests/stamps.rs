@@ -1,0 +1,225 @@
+//! A write with a stamp executes at most once, whenever and however its key is forgotten.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::access::AccessChange;
+use crate::command::QuotaChange;
+
+const STALE: OutcomeResult = OutcomeResult::Rejected(Rejection::StaleStamp);
+const LIFETIME: u64 = 100;
+
+/// A state machine whose commands get consecutive log indexes.
+struct Log {
+    machine: Machine,
+    /// The last applied index, which is what a node issues as a stamp.
+    applied: u64,
+    /// The leader's clock of idempotency keys.
+    now: u64,
+}
+
+impl Log {
+    fn new() -> Self {
+        Self { machine: Machine::new(), applied: 1, now: 0 }
+    }
+
+    /// Applies the commands as one log entry.
+    fn entry(&mut self, commands: &[Command]) -> Vec<OutcomeResult> {
+        self.applied += 1;
+        let rules = Arc::new(stored_rules(self.machine.store()).unwrap());
+        let mut access = Access { rules, logins: Vec::new() };
+        let mut session = self.machine.store().begin();
+        let apply = |command: &Command| {
+            let proposal = &command.encode().proposed_at(self.now);
+            let context = Context { proposal, term: TERM, index: self.applied, wants_answer: true };
+            apply(&mut session, &mut access, &proposal.decode().unwrap(), context).unwrap().result
+        };
+        let results = commands.iter().map(apply).collect();
+        session.commit().unwrap();
+        results
+    }
+
+    fn run(&mut self, command: &Command) -> OutcomeResult {
+        self.entry(std::slice::from_ref(command)).remove(0)
+    }
+
+    /// Gives `command` a key and a stamp issued now.
+    fn stamped(&self, token: &'static str, command: Command) -> Command {
+        with_stamp(self.applied, once(token, 0, LIFETIME, command))
+    }
+
+    /// Lets all keys expire, and has a command clear them.
+    fn forget(&mut self) {
+        self.now += LIFETIME;
+        self.run(&once("clear", 0, 0, Command::delete("absent")));
+    }
+
+    fn fill_up(&self) {
+        let mut session = self.machine.store().begin();
+        TokenBook { clock: self.now, count: MAX_TOKENS }.save(&mut session);
+        session.commit().unwrap();
+    }
+}
+
+fn with_stamp(stamp: u64, mut command: Command) -> Command {
+    command.idempotency.as_mut().unwrap().stamp = Some(stamp);
+    command
+}
+
+#[test]
+fn duplicate_is_rejected_after_its_key_expired() {
+    for is_cleared_before in [false, true] {
+        let mut log = Log::new();
+        let first = log.stamped("t", Command::put("k", "first"));
+        assert_eq!(log.run(&first), set(true, 1));
+        log.run(&Command::put("k", "second"));
+        assert_eq!(log.run(&first), set(true, 1), "the outcome is still remembered");
+        if is_cleared_before {
+            log.forget();
+            log.machine.restart();
+        } else {
+            log.now += LIFETIME;
+        }
+        assert_eq!(log.entry(&[first.clone(), first]), [STALE, STALE]);
+        assert_eq!(log.machine.value("k"), Some("second".into()));
+    }
+}
+
+#[test]
+fn duplicate_is_rejected_when_its_expired_key_is_not_cleared_yet() {
+    let mut log = Log::new();
+    let others = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    assert_eq!(others.len(), CLEARED_PER_COMMAND);
+    log.entry(&others.map(|token| once(token, 0, 1, Command::delete("absent"))));
+    let first = log.stamped("t", Command::put("k", "v"));
+    log.run(&first);
+    log.now += LIFETIME;
+    assert_eq!(log.run(&first), STALE);
+}
+
+#[test]
+fn duplicate_is_rejected_after_its_key_was_evicted() {
+    let mut log = Log::new();
+    let first = log.stamped("t", Command::put("k", "first"));
+    log.run(&first);
+    log.fill_up();
+    log.run(&once("plain", 0, LIFETIME, Command::put("k", "second")));
+    assert_eq!(log.run(&first), STALE);
+    assert_eq!(log.machine.value("k"), Some("second".into()));
+}
+
+#[test]
+fn new_stamps_and_plain_keys_are_accepted_after_keys_were_forgotten() {
+    let mut log = Log::new();
+    let early = log.stamped("early", Command::put("e", "v"));
+    log.run(&once("plain", 0, LIFETIME, Command::put("p", "v")));
+    log.forget();
+    assert_eq!(log.run(&early), set(true, 1), "a forgotten plain key makes no stamp stale");
+
+    // The oldest stamp that is still valid is the index of the forgotten key.
+    let next = log.stamped("next", Command::put("n", "v"));
+    log.forget();
+    assert_eq!(log.run(&with_stamp(log.applied - 2, next.clone())), STALE);
+    assert_eq!(log.run(&next), set(true, 1), "a rejection does not use up the key");
+    assert_eq!(log.run(&once("plain", 0, LIFETIME, Command::put("p", "v"))), set(false, 2));
+}
+
+#[test]
+fn remembered_outcome_is_returned_whatever_else_was_forgotten() {
+    let mut log = Log::new();
+    let first = log.stamped("t", Command::put("k", "v"));
+    log.run(&first);
+    log.run(&with_stamp(log.applied, once("short", 0, 1, Command::delete("absent"))));
+    log.now += 1;
+    assert_eq!(log.run(&first), set(true, 1));
+}
+
+#[test]
+fn horizon_does_not_move_back_when_an_older_key_is_forgotten_later() {
+    let mut log = Log::new();
+    log.run(&log.stamped("long", Command::delete("absent")));
+    let short = with_stamp(log.applied, once("short", 0, 1, Command::put("k", "v")));
+    log.run(&short);
+    log.forget();
+    assert_eq!(log.run(&short), STALE);
+}
+
+#[test]
+fn duplicate_of_a_rejected_write_does_not_succeed_later() {
+    let mut log = Log::new();
+    let conditional = log.stamped("t", Command::put("k", "late").only_if(Condition::Exists));
+    assert_eq!(log.run(&conditional), failed(0));
+    log.run(&Command::put("k", "second"));
+    log.forget();
+    assert_eq!(log.run(&conditional), STALE);
+}
+
+#[test]
+fn key_reused_with_a_newer_stamp_covers_the_duplicates_of_that_call() {
+    for (value, expected) in [("first", set(true, 1)), ("other", MISMATCH)] {
+        let mut log = Log::new();
+        log.run(&once("t", 0, LIFETIME, Command::put("k", "first")));
+        let again = log.stamped("t", Command::put("k", value));
+        assert_eq!(log.run(&again), expected);
+        log.forget();
+        assert_eq!(log.run(&again), STALE);
+    }
+}
+
+#[test]
+fn stamp_from_the_future_is_rejected_and_harms_no_other_write() {
+    let mut log = Log::new();
+    for stamp in [log.applied + 1, u64::MAX] {
+        assert_eq!(log.run(&with_stamp(stamp, once("t", 0, LIFETIME, Command::put("k", "v")))), STALE);
+    }
+    log.forget();
+    assert_eq!(log.run(&log.stamped("t", Command::put("k", "v"))), set(true, 1));
+}
+
+#[test]
+fn duplicates_of_administrative_writes_are_rejected() {
+    let writes = [
+        Write::Quota(QuotaChange::Set { prefix: "team/".into(), limit: 1 }),
+        Write::Access(AccessChange::AddRole { name: "app".to_owned() }),
+        Write::LeaseRevoke { id: 7 },
+        Write::Compact { revision: 9 },
+        Write::Alarm { kind: AlarmKind::NoSpace, member: 1, raised: true },
+    ];
+    for write in writes {
+        let mut log = Log::new();
+        let command = log.stamped("t", Command::of(write));
+        assert_ne!(log.run(&command), STALE);
+        log.forget();
+        assert_eq!(log.run(&command), STALE, "{command:?}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    /// Attempts arrive in any order, with stamps from lagging nodes, mixed lifetimes and evictions.
+    #[test]
+    fn no_write_executes_twice(
+        steps in proptest::collection::vec((0..8_usize, 0..4_u64, 1..60_u64, 0..30_u64), 1..60),
+        is_full in any::<bool>(),
+    ) {
+        const TOKENS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+        let mut log = Log::new();
+        if is_full {
+            log.fill_up();
+        }
+        let (mut stamps, mut succeeded) = ([None; TOKENS.len()], BTreeSet::new());
+        for (write, lag, lifetime, pause) in steps {
+            let (token, stamp) = (TOKENS[write], *stamps[write].get_or_insert(log.applied.saturating_sub(lag)));
+            log.now += pause;
+            let result = log.run(&with_stamp(stamp, once(token, 0, lifetime, Command::put(token, "v"))));
+            if result == STALE {
+                prop_assert!(stamp + 1 < log.applied, "a current stamp was rejected");
+            } else {
+                prop_assert_eq!(result, set(true, 1));
+                succeeded.insert(token);
+            }
+        }
+        prop_assert_eq!(log.machine.store().revision(), 1 + i64::try_from(succeeded.len()).unwrap());
+    }
+}
