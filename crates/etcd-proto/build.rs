@@ -40,7 +40,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build(&PACKAGES.map(|package| format!(".{package}")))?;
     for package in PACKAGES {
         let path = out.join(format!("{package}.serde.rs"));
-        fs::write(&path, accept_null(&fs::read_to_string(&path)?)?)?;
+        let source = accept_null_in_oneof(&accept_null(&fs::read_to_string(&path)?)?)?
+            .replace("::pbjson::private::BytesDeserialize", "crate::json::Base64")
+            .replace("::pbjson::private::NumberDeserialize", "crate::json::Integer");
+        fs::write(&path, source)?;
     }
 
     write_methods(&compiler.descriptor_pool(), &out.join("methods.rs"))
@@ -60,6 +63,31 @@ fn accept_null(source: &str) -> Result<String, Box<dyn Error>> {
         let (kind, then) = statement.split_once("()?").ok_or("a value is read")?;
         let kind = kind.strip_prefix("::<").and_then(|kind| kind.strip_suffix('>')).unwrap_or("_");
         write!(out, "{before}map_.next_value::<::std::option::Option<{kind}>>()?.map(|value| value{then});")?;
+        rest = after;
+    }
+    out.push_str(rest);
+    Ok(out)
+}
+
+/// Accepts `null` for a member of a oneof after another member was set.
+///
+/// The generator checks for a duplicate before it reads the value: `if slot.is_some() { return
+/// Err(duplicate_field(name)); } slot = value;`. This becomes `set_once(&mut slot, name, value)`.
+fn accept_null_in_oneof(source: &str) -> Result<String, Box<dyn Error>> {
+    const DUPLICATE: &str = "return Err(serde::de::Error::duplicate_field(";
+    let mut out = String::with_capacity(source.len());
+    let mut rest = source;
+    while let Some((before, check)) = rest.split_once(DUPLICATE) {
+        let (before, _) = before.rsplit_once(" if ").ok_or("a duplicate check has a condition")?;
+        let (name, assignment) = check.split_once("));").ok_or("a duplicate check names its field")?;
+        let (_, assignment) = assignment.split_once('}').ok_or("a duplicate check ends")?;
+        let (assignment, after) = assignment.split_once(';').ok_or("a statement ends")?;
+        let (slot, value) = assignment.split_once('=').ok_or("a value is assigned")?;
+        write!(
+            out,
+            "{before} crate::json::set_once::<_, V::Error>(&mut {}, {name}, {value})?;",
+            slot.trim()
+        )?;
         rest = after;
     }
     out.push_str(rest);

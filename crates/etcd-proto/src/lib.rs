@@ -10,6 +10,7 @@ pub mod changes;
 pub mod framing;
 pub mod gateway;
 mod inflate;
+mod json;
 mod methods;
 mod operations;
 #[cfg(test)]

@@ -34,9 +34,6 @@ pub struct Method {
     pub to_json: fn(Bytes) -> Result<Vec<u8>, UnprintableMessage>,
 }
 
-/// Serde's words for a number that is none of those that it tries.
-const NO_FORM_FITS: &str = "data did not match any variant of untagged enum Content";
-
 /// JSON that is no request of the method.
 #[derive(Debug, Error)]
 pub enum MalformedRequest {
@@ -60,8 +57,7 @@ impl MalformedRequest {
         if error.is_syntax() || error.is_eof() || field == "." {
             return Self::Json(error);
         }
-        let problem = error.to_string().replace(NO_FORM_FITS, "not a number that fits the field");
-        Self::Field { field, problem }
+        Self::Field { field, problem: error.to_string() }
     }
 }
 

@@ -169,6 +169,51 @@ fn null_stands_for_an_absent_field_of_every_request() {
 }
 
 #[test]
+fn null_member_of_oneof_is_skipped_before_and_after_the_set_member() {
+    for members in [
+        r#""create_revision":7,"version":null,"value":null"#,
+        r#""version":null,"create_revision":7,"lease":null"#,
+    ] {
+        let txn: TxnRequest = request("/v3/kv/txn", &format!(r#"{{"compare":[{{{members}}}]}}"#));
+        assert_eq!(txn.compare[0].target_union, Some(TargetUnion::CreateRevision(7)), "{members}");
+    }
+    let txn: TxnRequest = request("/v3/kv/txn", r#"{"success":[{"request_put":{},"request_txn":null}]}"#);
+    assert_eq!(txn.success[0].request, Some(request_op::Request::RequestPut(PutRequest::default())));
+    let watch: WatchRequest = request("/v3/watch", r#"{"create_request":{},"cancel_request":null}"#);
+    assert!(matches!(watch.request_union, Some(watch_request::RequestUnion::CreateRequest(_))));
+    let both = refusal("/v3/kv/txn", r#"{"compare":[{"create_revision":0,"version":0}]}"#);
+    assert!(both.contains("duplicate field"), "{both}");
+}
+
+#[test]
+fn base64_may_have_line_breaks_and_trailing_bits() {
+    for (text, bytes) in [
+        (r"Zm9v\nYmFy\n", b"foobar".as_slice()),
+        (r"Zm9v\r\nYg==\r\n", b"foob"),
+        (r"Zm9v\n-_8=", b"foo\xfb\xff"),
+        ("YR==", b"a"),
+    ] {
+        let put: PutRequest = request("/v3/kv/put", &format!(r#"{{"value":"{text}"}}"#));
+        assert_eq!(put.value, bytes, "{text}");
+    }
+    for text in ["Zm9v YmFy", r"Zm9v\tYmFy", "-/8=", r"YQ==\nYQ=="] {
+        assert!(refusal("/v3/kv/put", &format!(r#"{{"value":"{text}"}}"#)).starts_with("value: "), "{text}");
+    }
+}
+
+#[test]
+fn integer_may_be_written_as_a_float_that_cannot_be_rounded() {
+    for number in ["30.0", "3e1", "300E-1", r#""30.0""#, r#""3e1""#] {
+        let grant: LeaseGrantRequest = request("/v3/lease/grant", &format!(r#"{{"TTL":{number}}}"#));
+        assert_eq!(grant.ttl, 30, "{number}");
+    }
+    for number in ["30.5", "9007199254740993.0", "1e19", r#""NaN""#, r#""inf""#, r#""""#] {
+        let refusal = refusal("/v3/lease/grant", &format!(r#"{{"ID":{number}}}"#));
+        assert!(refusal.starts_with("ID: not a number that fits"), "{number}: {refusal}");
+    }
+}
+
+#[test]
 fn malformed_requests_are_refused_with_the_place() {
     for (json, problem) in [
         ("", "EOF"),
@@ -177,7 +222,7 @@ fn malformed_requests_are_refused_with_the_place() {
         ("[]", "invalid type"),
         (r#"{"key":"Zm9v"}x"#, "trailing characters"),
         (r#"{"key":"*"}"#, "key: Invalid symbol 42, offset 0. at line 1 column 10"),
-        (r#"{"limit":"9223372036854775808"}"#, "limit: number too large"),
+        (r#"{"limit":"9223372036854775808"}"#, "limit: not a number that fits the field"),
         (r#"{"limit":1.5}"#, "limit: not a number that fits the field"),
         (r#"{"sort_order":"UPWARDS"}"#, "sort_order: unknown variant"),
         (r#"{"key":"","key":""}"#, "duplicate field"),
@@ -186,7 +231,7 @@ fn malformed_requests_are_refused_with_the_place() {
         assert!(refusal.contains(problem), "{json}: {refusal}");
     }
     let refusal = refusal("/v3/kv/txn", r#"{"success":[{},{"request_put":{"lease":"x"}}]}"#);
-    assert!(refusal.starts_with("success[1].request_put.lease: invalid digit"), "{refusal}");
+    assert!(refusal.starts_with("success[1].request_put.lease: not a number"), "{refusal}");
 }
 
 #[test]

@@ -209,7 +209,7 @@ fn metadata(given: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Reads the only message of a call; an empty body is an empty message.
+/// Reads the only message of a call; an empty or blank body is an empty message.
 async fn message<B>(method: &Method, body: B, limits: GatewayLimits) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes>,
@@ -225,8 +225,8 @@ where
         Err(_) => answer::too_large(),
     })?;
     let whole = whole.to_bytes();
-    if whole.is_empty() {
-        return Ok(whole);
+    if whole.trim_ascii().is_empty() {
+        return Ok(Bytes::new());
     }
     let to_protobuf = method.to_protobuf;
     aside(whole.len(), move || to_protobuf(&whole)).await?.map_err(|error| malformed(&error))

@@ -302,6 +302,11 @@ async fn what_is_not_served_is_told_as_etcd_tells_it() {
 }
 
 #[tokio::test]
+async fn blank_body_is_an_empty_request() {
+    assert_eq!(call("/v3/kv/range", " \r\n").await, call("/v3/kv/range", "").await);
+}
+
+#[tokio::test]
 async fn malformed_and_large_bodies_are_refused() {
     let (status, body) = call("/v3/kv/range", r#"{"key":"#).await;
     assert_eq!((status, &body["code"]), (StatusCode::BAD_REQUEST, &json!(3)));

@@ -1,0 +1,118 @@
+//! Field deserializers for the generated JSON code.
+//!
+//! `pbjson` is stricter than etcd's gateway in forms that real programs send: wrapped Base64, whole
+//! numbers written as floats, and `null` in a oneof. `build.rs` makes the generated code call these
+//! deserializers instead of the library's.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use pbjson::private::base64::Engine as _;
+use pbjson::private::base64::alphabet;
+use pbjson::private::base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use serde::de::{Deserialize, Deserializer, Error, Visitor};
+
+const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
+    .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+    .with_decode_allow_trailing_bits(true);
+const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
+const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
+
+/// The bound on numbers that are written as floats. Parsing a larger one could round it to a
+/// neighbouring integer, such as the id of another lease.
+const MAX_FLOAT: f64 = 1e14;
+
+const NOT_AN_INTEGER: &str = "not a number that fits the field";
+
+/// Stores the value of a field. `None` is JSON's `null`, which leaves the field as it is: all
+/// members of a oneof share one `slot`.
+///
+/// # Errors
+/// If the field, or another member of its oneof, already has a value.
+pub(crate) fn set_once<T, E: Error>(
+    slot: &mut Option<T>,
+    name: &'static str,
+    value: Option<T>,
+) -> Result<(), E> {
+    match value {
+        Some(_) if slot.is_some() => return Err(E::duplicate_field(name)),
+        Some(value) => *slot = Some(value),
+        None => {}
+    }
+    Ok(())
+}
+
+/// A bytes field: standard or URL-safe Base64, with optional padding and line breaks.
+pub(crate) struct Base64<T>(pub(crate) T);
+
+impl<'de, T: From<Vec<u8>>> Deserialize<'de> for Base64<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(Base64Visitor).map(|bytes| Self(bytes.into()))
+    }
+}
+
+struct Base64Visitor;
+
+impl Visitor<'_> for Base64Visitor {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a base64 string")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
+        // The usual form is decoded in one pass and without a copy.
+        let decoded = STANDARD.decode(text).or_else(|_| {
+            let engine = if text.contains(['-', '_']) { &URL_SAFE } else { &STANDARD };
+            engine.decode(text.replace(['\r', '\n'], ""))
+        });
+        decoded.map_err(E::custom)
+    }
+}
+
+/// An integer field: a number or a string, also in the forms `30.0` and `1e2`.
+pub(crate) struct Integer<T>(pub(crate) T);
+
+impl<'de, T: TryFrom<i128>> Deserialize<'de> for Integer<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(IntegerVisitor(PhantomData)).map(Self)
+    }
+}
+
+struct IntegerVisitor<T>(PhantomData<T>);
+
+impl<T: TryFrom<i128>> Visitor<'_> for IntegerVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an integer")
+    }
+
+    fn visit_i128<E: Error>(self, number: i128) -> Result<T, E> {
+        T::try_from(number).map_err(|_| E::custom(NOT_AN_INTEGER))
+    }
+
+    fn visit_i64<E: Error>(self, number: i64) -> Result<T, E> {
+        self.visit_i128(number.into())
+    }
+
+    fn visit_u64<E: Error>(self, number: u64) -> Result<T, E> {
+        self.visit_i128(number.into())
+    }
+
+    fn visit_f64<E: Error>(self, number: f64) -> Result<T, E> {
+        if number.fract() == 0.0 && number.abs() < MAX_FLOAT {
+            self.visit_i128(number as i128)
+        } else {
+            Err(E::custom(NOT_AN_INTEGER))
+        }
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<T, E> {
+        match (text.parse(), text.parse()) {
+            (Ok(integer), _) => self.visit_i128(integer),
+            (Err(_), Ok(float)) => self.visit_f64(float),
+            (Err(_), Err(_)) => Err(E::custom(NOT_AN_INTEGER)),
+        }
+    }
+}
