@@ -147,7 +147,12 @@ async fn a_lock_is_handed_on_in_order_when_it_is_given_up_or_its_lease_ends() {
     let refusal = ended(turns.lock(1, "l", 123)).await.unwrap_err();
     assert_eq!(
         (refusal.code(), refusal.message()),
-        (tonic::Code::NotFound, "etcdserver: requested lease not found")
+        (tonic::Code::Unknown, "etcdserver: requested lease not found")
+    );
+    let refusal = LockClient::new(turns.channel(1)).unlock(UnlockRequest::default()).await.unwrap_err();
+    assert_eq!(
+        (refusal.code(), refusal.message()),
+        (tonic::Code::Unknown, "etcdserver: key is not provided")
     );
 }
 
@@ -309,6 +314,38 @@ async fn an_election_goes_to_the_next_candidate_and_observers_see_it() {
     assert_eq!((revision, seen.value), (third.rev, "three".into()));
     let known = client(3).leader(epb::LeaderRequest { name: name() }).await.unwrap().into_inner();
     assert_eq!(known.kv.unwrap().key, third.key);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn campaign_header_has_the_revision_at_which_the_candidate_entered() {
+    let turns = Turns::form().await;
+    let campaign = |node, lease| {
+        let mut client = ElectionClient::new(turns.channel(node));
+        let request = epb::CampaignRequest { name: "e".into(), lease, value: "v".into() };
+        tokio::spawn(async move { client.campaign(request).await.unwrap().into_inner() })
+    };
+    let [a, b] = [turns.grant(1, 600).await, turns.grant(2, 600).await];
+    let first = ended(campaign(1, a)).await;
+    let repeated = ended(campaign(2, a)).await;
+    assert_eq!(repeated.leader, first.leader);
+    assert_eq!(repeated.header.unwrap().revision, first.header.unwrap().revision, "nothing is written");
+
+    let waiting = campaign(2, b);
+    turns.until_contenders(1, "e", 2).await;
+    turns.unlock(1, &format!("e/{a:x}")).await;
+    let won = ended(waiting).await;
+    assert_eq!(won.header.unwrap().revision, won.leader.unwrap().rev);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_list_is_served_without_a_quorum() {
+    let mut turns = Turns::form().await;
+    let id = turns.grant(1, 600).await;
+    for node in [2, 3] {
+        turns.cluster.node(node).kill();
+    }
+    let listed = LeaseClient::new(turns.channel(1)).lease_leases(pb::LeaseLeasesRequest {}).await.unwrap();
+    assert_eq!(listed.into_inner().leases, [pb::LeaseStatus { id }]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

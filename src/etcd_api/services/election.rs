@@ -38,7 +38,7 @@ async fn as_leader(caller: &Caller, leader: &pb::LeaderKey, op: Op) -> Result<(i
 /// The leader that a request must name.
 fn named(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    if leader.key.is_empty() { Err(status::empty_key()) } else { Ok(leader) }
+    if leader.key.is_empty() { Err(status::empty_turn_key()) } else { Ok(leader) }
 }
 
 #[tonic::async_trait]
@@ -47,10 +47,12 @@ impl Election for Services {
         let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let contender = Contender { name: name.clone(), lease, value, lost: "election: session is expired" };
+        let contender =
+            Contender { name: name.clone(), lease, value: Some(value), lost: "election: session is expired" };
         let turn = turn::take(&self.context, caller, waiting, contender).await?;
         Ok(Response::new(pb::CampaignResponse {
-            header: Some(self.context.header(turn.revision)),
+            // etcd reports the revision at which the candidate entered, not the one at which it won.
+            header: Some(self.context.header(turn.enqueued)),
             leader: Some(pb::LeaderKey { name, key: turn.key, rev: turn.created, lease: turn.lease }),
         }))
     }

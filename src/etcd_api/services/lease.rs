@@ -5,6 +5,7 @@
 //! ten thousand leases alive. A client that reads no answers is asked for no further requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use kvorum_etcd_proto::etcdserverpb as pb;
@@ -14,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
 use super::{Context, counted, leader};
+use crate::error::Error;
 use crate::etcd_api::interceptor::demands_leader;
 use crate::service::{Caller, Consistency, LeaseRenewed};
 
@@ -21,6 +23,8 @@ use crate::service::{Caller, Consistency, LeaseRenewed};
 const RENEWALS_TOGETHER: usize = 1_024;
 /// How often that may be under way: the next ones are read while the log takes the first.
 const RENEWALS_AHEAD: usize = 2;
+/// How long `LeaseLeases` waits for a quorum: well below the 5 s after which `etcdctl` gives up.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tonic::async_trait]
 impl Lease for Services {
@@ -78,7 +82,16 @@ impl Lease for Services {
     }
 
     async fn lease_leases(&self, request: Request<pb::LeaseLeasesRequest>) -> Reply<pb::LeaseLeasesResponse> {
-        let (revision, ids) = self.context.caller(&request).leases(Consistency::Linearizable).await?;
+        let caller = self.context.caller(&request);
+        // etcd lists the leases of the member's own state, which needs no quorum. With a quorum the
+        // list is also up to date.
+        let confirmed = caller.clone().within(LIST_TIMEOUT).leases(Consistency::Linearizable).await;
+        let (revision, ids) = match confirmed {
+            Err(Error::NotLeader { .. } | Error::Unavailable { .. } | Error::ReadTimeout(_)) => {
+                caller.leases(Consistency::Local).await?
+            }
+            confirmed => confirmed?,
+        };
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: Some(self.context.header(revision)),
             leases: ids.into_iter().map(|id| pb::LeaseStatus { id }).collect(),

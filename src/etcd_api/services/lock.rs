@@ -1,6 +1,5 @@
 //! The lock service: a lock is held by the oldest key under its name.
 
-use bytes::Bytes;
 use kvorum_etcd_proto::v3lockpb as pb;
 use kvorum_etcd_proto::v3lockpb::lock_server::Lock;
 use tonic::{Request, Response};
@@ -17,7 +16,7 @@ impl Lock for Services {
         let waiting = Envelope::of(request.extensions()).waiting.clone();
         let caller = self.context.caller(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
-        let contender = Contender { name, lease, value: Bytes::new(), lost: "mutex: session is expired" };
+        let contender = Contender { name, lease, value: None, lost: "mutex: session is expired" };
         let turn = turn::take(&self.context, caller, waiting, contender).await?;
         Ok(Response::new(pb::LockResponse {
             header: Some(self.context.header(turn.revision)),
@@ -29,7 +28,7 @@ impl Lock for Services {
         let caller = self.context.caller(&request);
         let key = request.into_inner().key;
         if key.is_empty() {
-            return Err(status::empty_key());
+            return Err(status::empty_turn_key());
         }
         let deleted = caller.write(Command::of(Write::Delete { key })).await;
         let revision = deleted.map_err(|error| status::of_turn(&error))?.revision;

@@ -103,10 +103,17 @@ fn of_access(refusal: AccessRefusal, error: &Error) -> Status {
     Status::new(code, message)
 }
 
-/// The same where a lock or an election is asked for: etcd has no code for refused callers there.
+/// Maps an error of the lock or election service, where etcd keeps the message and sends the code
+/// `Unknown`. Failures that call for a retry keep their code, so that clients fail over or back off.
 pub(super) fn of_turn(error: &Error) -> Status {
     let status = of(error);
-    if matches!(error, Error::Access(_)) { Status::unknown(status.message()) } else { status }
+    let is_retryable = status.code() == Code::Unavailable || matches!(error, Error::Overloaded { .. });
+    if is_retryable { status } else { Status::unknown(status.message()) }
+}
+
+/// Returns [`empty_key`] as the lock and election services report it.
+pub(super) fn empty_turn_key() -> Status {
+    Status::unknown(empty_key().message())
 }
 
 /// A failure that etcd does not know.

@@ -8,9 +8,9 @@
 //!
 //! 1. A turn is told only after a read that includes the call's write has found the contender's key,
 //!    and no older one. Ages are revisions of creation, so no key can come in before another.
-//! 2. A call whose client is gone takes its key away, unless somebody may have been told that
-//!    the key has the turn. Several calls may contend with one lease; each writes the key anew
-//!    and answers for it from then on, and the earlier ones leave it alone.
+//! 2. A call whose client is gone deletes its key only while an older key exists. Several calls may
+//!    contend with one lease, and once the key is the oldest, any of them may have reported the turn.
+//!    A call that joins a waiting key rewrites it, so that the earlier calls leave it alone.
 //! 3. A call is carried out by a task of its own, which outlives the client's interest: what is
 //!    on its way into the log can't be called back, only taken away afterwards.
 
@@ -29,7 +29,7 @@ use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::etcd_api::refusals::refused_by;
 use crate::etcd_api::waiting::Waiting;
-use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
+use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RevisionBounds, Sort, SortBy};
 use crate::service::{Caller, Consistency, NotWatched};
 use crate::watch::{WatchMessage, WatchRequest};
 
@@ -52,8 +52,8 @@ pub(super) struct Contender {
     pub(super) name: Bytes,
     /// The lease to live by; zero is one that is granted for this.
     pub(super) lease: i64,
-    /// The value of the key.
-    pub(super) value: Bytes,
+    /// The value of the key. `None` keeps the value of an existing key; a new key is empty.
+    pub(super) value: Option<Bytes>,
     /// The error of a contender whose key is gone before its turn.
     pub(super) lost: &'static str,
 }
@@ -66,6 +66,8 @@ pub(super) struct Turn {
     pub(super) created: i64,
     /// The lease that the key lives by.
     pub(super) lease: i64,
+    /// The store's revision when this call created or found the key.
+    pub(super) enqueued: i64,
     /// The revision at which the key had the turn.
     pub(super) revision: i64,
 }
@@ -148,7 +150,9 @@ struct QueuePosition {
     is_lent: bool,
     /// The revision that created the key.
     created: i64,
-    /// The revision at which this call wrote it.
+    /// The store's revision when this call created or found the key.
+    enqueued: i64,
+    /// The store's revision after this call's last write. A later change is another call's.
     written: i64,
     lost: &'static str,
 }
@@ -186,22 +190,41 @@ impl QueuePosition {
         taken
     }
 
+    /// Creates the key, or joins the one that an earlier call with the same lease created.
     async fn write(
         caller: &Caller,
         name: Bytes,
         lease: i64,
         is_lent: bool,
-        value: Bytes,
+        value: Option<Bytes>,
         lost: &'static str,
     ) -> Result<Self, Error> {
         let key = key(&name, lease);
-        let put = PutOp { key: key.clone(), value: Some(value), lease: Some(lease), want_previous: true };
-        let (written, done) = write_once(caller, Txn::of(Op::Put(put))).await?;
-        let created = match done.responses.first() {
-            Some(OpOutcome::Put { revision: _, previous: Some(before) }) => before.record.create_revision,
-            Some(_) | None => written,
+        let put =
+            |value| Op::Put(PutOp { key: key.clone(), value, lease: Some(lease), want_previous: false });
+        let create = Txn {
+            compares: vec![created_at(&key, 0)],
+            success: vec![put(Some(value.clone().unwrap_or_default()))],
+            failure: vec![Op::Range(RangeRequest::of(KeyRange::One(key.clone())))],
         };
-        Ok(Self { name, key, lease, is_lent, created, written, lost })
+        for _ in 0..WRITING {
+            let (enqueued, done) = write_once(caller, create.clone()).await?;
+            let Some(KeyValue { record, .. }) = done.responses.into_iter().find_map(first_item) else {
+                let (created, written) = (enqueued, enqueued);
+                return Ok(Self { name, key, lease, is_lent, created, enqueued, written, lost });
+            };
+            let created = record.create_revision;
+            let is_same = record.lease == lease && value.as_ref().is_none_or(|value| *value == record.value);
+            let rewrite = put(value.clone());
+            let rewrite = if is_same { while_waiting(&name, created, rewrite) } else { rewrite };
+            let join = Txn { compares: vec![created_at(&key, created)], ..Txn::of(rewrite) };
+            let (written, joined) = write_once(caller, join).await?;
+            if joined.succeeded {
+                return Ok(Self { name, key, lease, is_lent, created, enqueued, written, lost });
+            }
+            // The earlier call was canceled and has just deleted the key.
+        }
+        Err(Error::unavailable("other calls with the same lease keep deleting its key; retry".to_owned()))
     }
 
     /// Waits for the turn.
@@ -225,7 +248,13 @@ impl QueuePosition {
     }
 
     fn at(&self, revision: i64) -> Turn {
-        Turn { key: self.key.clone(), created: self.created, lease: self.lease, revision }
+        Turn {
+            key: self.key.clone(),
+            created: self.created,
+            lease: self.lease,
+            enqueued: self.enqueued,
+            revision,
+        }
     }
 
     /// Looks who is before this place.
@@ -241,10 +270,7 @@ impl QueuePosition {
         let success = vec![Op::Range(just_before), Op::Range(own)];
         let txn = Txn { success, ..Txn::default() };
         let (revision, done) = caller.txn(txn, None, consistency).await?;
-        let mut found = done.responses.into_iter().map(|response| match response {
-            OpOutcome::Range { revision: _, found } => found.items.into_iter().next(),
-            OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Txn(_) => None,
-        });
+        let mut found = done.responses.into_iter().map(first_item);
         let (before, own) = (found.next().flatten(), found.next().flatten());
         Ok(match (own, before) {
             (Some(own), _) if own.record.create_revision != self.created => Standing::Lost,
@@ -304,24 +330,38 @@ impl QueuePosition {
         }
     }
 
-    /// Takes the key away if it still is as this call wrote it. One that was there before may
-    /// be what somebody was told to have the turn by, unless there still is an older one.
+    /// Builds the transaction that deletes the key if it still waits and no later call has joined it.
     fn leaving(&self) -> Txn {
         let own = KeyRange::One(self.key.clone());
         let delete = Op::Delete(DeleteOp { keys: own.clone(), want_previous: false });
-        let delete = if self.created == self.written {
-            delete
-        } else {
-            let none_is_older = Compare {
-                keys: contenders(&self.name),
-                target: Target::CreateRevision(self.created - 1),
-                relation: Relation::Greater,
-            };
-            Op::Txn(Txn { compares: vec![none_is_older], success: Vec::new(), failure: vec![delete] })
-        };
         let untouched =
-            Compare { keys: own, target: Target::ModRevision(self.written), relation: Relation::Equal };
-        Txn { compares: vec![untouched], success: vec![delete], failure: Vec::new() }
+            Compare { keys: own, target: Target::ModRevision(self.written + 1), relation: Relation::Less };
+        let compares = vec![created_at(&self.key, self.created), untouched];
+        Txn { compares, ..Txn::of(while_waiting(&self.name, self.created, delete)) }
+    }
+}
+
+/// Compares the create revision of `key`, which is zero for an absent key.
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    let keys = KeyRange::One(key.clone());
+    Compare { keys, target: Target::CreateRevision(revision), relation: Relation::Equal }
+}
+
+/// Wraps `op` so that it runs only if a contender for `name` is older than revision `created`.
+fn while_waiting(name: &[u8], created: i64, op: Op) -> Op {
+    let none_is_older = Compare {
+        keys: contenders(name),
+        target: Target::CreateRevision(created - 1),
+        relation: Relation::Greater,
+    };
+    Op::Txn(Txn { compares: vec![none_is_older], success: Vec::new(), failure: vec![op] })
+}
+
+/// Returns the first key that a range operation found.
+fn first_item(response: OpOutcome) -> Option<KeyValue> {
+    match response {
+        OpOutcome::Range { revision: _, found } => found.items.into_iter().next(),
+        OpOutcome::Put { .. } | OpOutcome::Deleted { .. } | OpOutcome::Txn(_) => None,
     }
 }
 
@@ -434,7 +474,7 @@ mod tests {
     fn a_free_lock_is_not_refused_while_scans_and_waiting_calls_fill_their_places() {
         let node = Node::start_alone(NOWHERE, |config| config.limits.max_inflight_requests = 4);
         let (service, caller) = (&node.replica.service, node.anyone());
-        let contender = Contender { name: "n".into(), lease: 0, value: Bytes::new(), lost: "" };
+        let contender = Contender { name: "n".into(), lease: 0, value: None, lost: "" };
         let place = node.run(QueuePosition::take(&caller, contender)).unwrap();
 
         let _others: Vec<_> = std::iter::from_fn(|| service.gate.waiting.take()).collect();
@@ -473,28 +513,60 @@ mod tests {
         assert!(!contenders(b"a").contains(b"a0") && !contenders(b"a").contains(b"a"));
     }
 
-    fn place(created: i64, written: i64) -> QueuePosition {
-        QueuePosition {
-            name: "n".into(),
-            key: "n/7".into(),
-            lease: 7,
-            is_lent: false,
-            created,
-            written,
-            lost: "",
+    /// A node on which the leases 1 and 2 exist.
+    fn node_with_leases() -> Node {
+        let node = Node::start_alone(NOWHERE, |_| {});
+        for lease in [1, 2] {
+            node.run(node.anyone().lease_grant(lease, 600)).unwrap();
         }
+        node
+    }
+
+    fn enqueue(node: &Node, lease: i64, value: Option<&'static str>) -> QueuePosition {
+        let contender = Contender { name: "n".into(), lease, value: value.map(Bytes::from), lost: "" };
+        node.run(QueuePosition::take(&node.anyone(), contender)).unwrap()
+    }
+
+    /// The version and the value of the key of `place`, if it exists.
+    fn stored(node: &Node, place: &QueuePosition) -> Option<(i64, Bytes)> {
+        let own = RangeRequest::of(KeyRange::One(place.key.clone()));
+        let (_, found) = node.run(node.anyone().read(own, Consistency::Linearizable)).unwrap();
+        found.items.into_iter().next().map(|item| (item.record.version, item.record.value))
     }
 
     #[test]
-    fn only_a_key_of_the_call_itself_is_taken_away_whoever_is_before_it() {
-        let delete = Op::Delete(DeleteOp { keys: KeyRange::One("n/7".into()), want_previous: false });
-        let made = place(5, 5).leaving();
-        assert_eq!((made.compares.len(), &made.success), (1, &vec![delete.clone()]));
-        assert_eq!(made.compares[0].target, Target::ModRevision(5));
-        let joined = place(5, 8).leaving();
-        assert_eq!(joined.compares[0].target, Target::ModRevision(8));
-        let [Op::Txn(nested)] = joined.success.as_slice() else { panic!("{joined:?}") };
-        assert_eq!(nested.compares[0].target, Target::CreateRevision(4));
-        assert_eq!((&nested.success, &nested.failure), (&Vec::new(), &vec![delete]));
+    fn repeated_call_of_the_holder_writes_only_a_new_value() {
+        let node = node_with_leases();
+        let held = enqueue(&node, 1, Some("a"));
+        for value in [Some("a"), None] {
+            assert_eq!(enqueue(&node, 1, value).created, held.created);
+            assert_eq!(stored(&node, &held), Some((1, "a".into())));
+        }
+        assert_eq!(enqueue(&node, 1, Some("b")).created, held.created);
+        assert_eq!(stored(&node, &held), Some((2, "b".into())));
+    }
+
+    #[test]
+    fn canceled_call_keeps_a_key_that_its_retry_waits_with() {
+        let node = node_with_leases();
+        enqueue(&node, 1, None);
+        let (canceled, retry) = (enqueue(&node, 2, Some("a")), enqueue(&node, 2, None));
+        node.run(canceled.leave(&node.anyone()));
+        assert_eq!(stored(&node, &retry), Some((2, "a".into())));
+        node.run(retry.leave(&node.anyone()));
+        assert_eq!(stored(&node, &retry), None);
+    }
+
+    #[test]
+    fn canceled_call_does_not_release_a_lock_that_its_retry_holds() {
+        let node = node_with_leases();
+        let caller = node.anyone();
+        enqueue(&node, 1, None);
+        let canceled = enqueue(&node, 2, None);
+        node.run(caller.lease_revoke(1)).unwrap();
+        let retry = enqueue(&node, 2, None);
+        node.run(retry.turn(&caller, None)).unwrap();
+        node.run(canceled.leave(&caller));
+        assert_eq!(stored(&node, &retry), Some((1, Bytes::new())));
     }
 }
