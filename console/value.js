@@ -325,7 +325,8 @@ export const ask = (method, place, name, query, options) =>
 // readKey gives `{ bytes, revision, created, version, lease }`, with null and 0 if there is no key, or `{ error }`.
 export async function readKey(name, signal) {
   const { data, error, headers } = await ask('GET', 'kv', name, '', { as: 'bytes', signal });
-  if (error) return error.code === 'not_found' ? { bytes: null, revision: 0 } : { error };
+  // A proxy's 404 may have the same code, but not the revision at which the key is absent.
+  if (error) return error.code === 'not_found' && headers.has('X-Kvorum-Revision') ? { bytes: null, revision: 0 } : { error };
   const told = (header) => headers.get(`X-Kvorum-${header}`);
   return {
     bytes: data, revision: headers.get('ETag').match(/\d+/)[0],

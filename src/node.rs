@@ -87,6 +87,7 @@ pub fn start_node(config: &Config, fatal: FatalHook) -> Result<Node, StartError>
         http: listeners.http_addr()?,
         grpc: listeners.grpc_addr()?,
     };
+    let links = links.with_ports(&addrs, listeners.http.is_some());
 
     tracing::debug!(advertise = addrs.advertise, "start: the ports are bound");
     let inside = runtime.enter();

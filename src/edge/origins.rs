@@ -28,7 +28,7 @@ pub const ANY: &str = "*";
 
 /// What pages may read of an answer besides its body.
 const EXPOSED: &str = "ETag, Retry-After, X-Kvorum-Revision, X-Kvorum-Create-Revision, X-Kvorum-Version, \
-                       X-Kvorum-Lease, X-Kvorum-Stamp";
+                       X-Kvorum-Lease, X-Kvorum-Stamp, X-Kvorum-Error";
 const METHODS: &str = "GET, HEAD, POST, PUT, DELETE";
 /// How long a browser may remember what it was allowed, in seconds.
 const REMEMBERED: &str = "600";

@@ -47,11 +47,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
-use hyper::{Request, Response, Version};
+use hyper::{Request, Response, StatusCode, Version};
 use kvorum_etcd_proto::gateway::{self, Gateway, GatewayLimits, Unfinished};
 use kvorum_etcd_proto::{FILE_DESCRIPTOR_SET, method_at};
 use tonic::Status;
@@ -212,10 +212,7 @@ impl EtcdApi {
         let (condition, traffic) = (Arc::clone(&self.condition), Arc::clone(self.traffic()));
         let probe = Probe::of(request).map(Probe::without_secrets);
         Box::pin(async move {
-            let Some(probe) = probe else {
-                let unknown = Status::not_found("only health, version and metrics are served here");
-                return Ok(gateway::failed(&unknown));
-            };
+            let Some(probe) = probe else { return Ok(unknown_path()) };
             Ok(probe.answer(condition, &traffic).await)
         })
     }
@@ -226,7 +223,11 @@ impl EtcdApi {
         B: hyper::body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError>,
     {
-        let method = method_at(request.uri().path());
+        let path = request.uri().path();
+        if !path.starts_with("/v3/") && !path.starts_with("/v3beta/") {
+            return Box::pin(async { Ok(unknown_path()) });
+        }
+        let method = method_at(path);
         let envelope: &mut Envelope = request.extensions_mut().get_mut().expect("each call has an envelope");
         let meter = match method.map_or(Ok(Upload::default()), |method| self.calls.expect(method, envelope)) {
             Ok(upload) => upload,
@@ -287,6 +288,22 @@ impl EtcdApi {
     pub fn close(&self) {
         self.calls.close();
     }
+}
+
+/// Marks the response to a path that is not etcd's. The server adds which port the caller has reached.
+#[derive(Debug, Clone, Copy)]
+struct UnknownPath;
+
+/// Builds etcd's response to a path outside of `/v3/`. It is plain text, because clients of API version 2
+/// take a 404 in JSON for an absent key.
+fn unknown_path() -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(Bytes::from_static(b"404 page not found\n"))));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response.extensions_mut().insert(UnknownPath);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {

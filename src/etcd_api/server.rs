@@ -18,14 +18,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvorum_gathering::Gathering;
-use kvorum_tls::Acceptor;
+use kvorum_tls::{Acceptor, PortInfo};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::either::Either;
 
-use super::EtcdApi;
 use super::arriving::ReadOn;
 use super::authority::Lenient;
 use super::connection::{Connection, MAX_STREAMS};
@@ -34,6 +33,7 @@ use super::envelope::Envelope;
 use super::strangers::Streams;
 use super::traffic::Traffic;
 use super::websocket::Upgrade;
+use super::{EtcdApi, UnknownPath};
 use crate::edge::client::Client;
 use crate::edge::connections::{Connections, Link};
 use crate::edge::descriptors::Shares;
@@ -290,6 +290,15 @@ async fn meet(
     Some((stream, client))
 }
 
+/// Tells the caller of an unknown path which port it has reached: it may be a node, or a client of the HTTP API.
+fn name_port<B>(mut response: hyper::Response<B>, port_info: Option<PortInfo>) -> hyper::Response<B> {
+    if let Some(info) = port_info.filter(|_| response.extensions().get::<UnknownPath>().is_some()) {
+        let info = HeaderValue::try_from(info.to_string()).expect("words and numbers are ASCII");
+        response.headers_mut().insert(PortInfo::HEADER, info);
+    }
+    response
+}
+
 async fn connection(
     (stream, client): (Socket, Client),
     link: &Arc<Link>,
@@ -303,7 +312,7 @@ async fn connection(
     let counts = Arc::new(Counts { received, heads });
     let (traffic, lenient) = (Arc::clone(api.traffic()), Lenient::default());
     let stream = Counted { stream, lenient, link: Arc::clone(link), counts: Arc::clone(&counts), traffic };
-    let (upgrade, own) = (Upgrade::default(), api.clone());
+    let (upgrade, own, port_info) = (Upgrade::default(), api.clone(), options.acceptor.port_info());
     let service = service_fn(|mut request: hyper::Request<Incoming>| {
         // No preface is needed any more.
         counts.received.fetch_max(PREFACE_BYTES, Ordering::Relaxed);
@@ -335,7 +344,7 @@ async fn connection(
             let _kept = (&standing, &open);
             status
         };
-        answer.map_ok(|response| response.map(|body| body.map_err(keeping)))
+        answer.map_ok(move |response| name_port(response, port_info).map(|body| body.map_err(keeping)))
     });
     let builder = builder(options, streams.clone());
     let mut serving =

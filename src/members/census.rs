@@ -100,7 +100,12 @@ impl Members {
                 Ok(known) if known.run == self.node.suffrage.run() => continue,
                 Ok(known) => known,
                 Err(error) => {
-                    census.missing.push(format!("{name} is not there: {}", error.reason()));
+                    match error.wrong_port() {
+                        Some(wrong) => {
+                            census.obstacles.push(format!("{wrong}; correct this node's list of peers"));
+                        }
+                        None => census.missing.push(format!("{name} is not there: {}", error.reason())),
+                    }
                     continue;
                 }
             };

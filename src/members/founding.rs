@@ -206,6 +206,9 @@ impl Members {
                 "this is node {mine}, and it is not among the given members"
             )));
         }
+        if let Some(own) = checked.get(&mine).filter(|own| own.addr != self.node.addrs.advertise) {
+            self.reject_wrong_port(&own.addr).await?;
+        }
         for (id, member) in checked.iter().filter(|(id, _)| **id != mine) {
             let introduction =
                 self.probe(*id, &member.addr).await.map_err(|error| unreachable(*id, &error))?;

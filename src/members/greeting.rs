@@ -216,13 +216,25 @@ impl Members {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
+    /// Checks an address at which no node has to run yet.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] with the code `wrong_port` if a node serves something else than peers there.
+    pub(crate) async fn reject_wrong_port(&self, addr: &str) -> Result<(), Error> {
+        self.probe(ANY_NODE, addr).await.err().and_then(|error| error.wrong_port()).map_or(Ok(()), Err)
+    }
+
     /// Asks whichever node is at `addr` who it is.
     ///
     /// # Errors
     /// [`Error::Unavailable`] when none answers, [`Error::Conflict`] when it
     /// refuses to, as a node of another cluster does.
     pub(crate) async fn identify(&self, addr: &str) -> Result<Introduction, Error> {
-        match self.probe(ANY_NODE, addr).await {
+        let answer = self.probe(ANY_NODE, addr).await;
+        if let Some(error) = answer.as_ref().err().and_then(CallError::wrong_port) {
+            return Err(error);
+        }
+        match answer {
             Ok(introduction) => Ok(introduction),
             Err(CallError::Refused { message, .. }) => Err(Error::Conflict {
                 code: "wrong_node",
@@ -256,6 +268,9 @@ pub(crate) async fn greet(
 
 /// The answer to who wants a node to join that does not introduce itself.
 pub(super) fn unreachable(id: NodeId, error: &CallError) -> Error {
+    if let Some(wrong_port) = error.wrong_port() {
+        return wrong_port;
+    }
     match error {
         CallError::Refused { message, .. } => Error::Conflict {
             code: "wrong_node",

@@ -15,6 +15,7 @@ use actix_web::ResponseError as _;
 use actix_web::dev::Url;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
+use kvorum_tls::{PortInfo, PortKind};
 
 use super::connection::Connection;
 use super::error::Failure;
@@ -42,6 +43,8 @@ pub(super) enum Party {
 pub(super) struct Entrance {
     /// The party that is served.
     pub(super) party: Party,
+    /// Describes the listener, if clients and peers have separate ones.
+    pub(super) port_info: Option<PortInfo>,
     /// The web pages that may call.
     pub(super) origins: Arc<Origins>,
     /// The rights of pages that nodes serve.
@@ -88,6 +91,7 @@ impl Entrance {
         connection: &Connection,
     ) -> Result<Extras, Response<BoxBody>> {
         let path = routed_path(request);
+        self.check_port(&path)?;
         let is_for_peers = self.party == Party::Peer || PATHS.contains(&&*path);
         check_handshake(connection, is_for_peers)?;
         let headers = request.head().headers();
@@ -126,6 +130,14 @@ impl Entrance {
             }
             Err(refusal) => Err(Failure::from(refusal).error_response().into()),
         }
+    }
+
+    /// Rejects a path that belongs on the node's other port. Both serve `/health`.
+    fn check_port(&self, path: &str) -> Result<(), Response<BoxBody>> {
+        let Some(info) = self.port_info.filter(|_| path != "/health") else { return Ok(()) };
+        let wanted = if PATHS.contains(&path) { PortKind::Peer } else { PortKind::Client };
+        info.mismatch(wanted)
+            .map_or(Ok(()), |wrong| Err(Failure::WrongPort { wrong, info }.error_response().into()))
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderName, HeaderValue};
 use actix_web::{HttpResponse, ResponseError};
+use kvorum_tls::{PortInfo, WrongPort};
 use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
@@ -18,6 +19,9 @@ use crate::error::{Error, whole_seconds};
 
 /// The store's revision that an answer reflects.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("x-kvorum-revision");
+
+/// Repeats an error's code, for responses to HEAD, and to tell a node's 404 from a proxy's.
+const ERROR_CODE: HeaderName = HeaderName::from_static("x-kvorum-error");
 
 /// Longer messages are cut: they may quote a request of megabytes.
 const MAX_MESSAGE_CHARS: usize = 512;
@@ -71,6 +75,14 @@ pub(super) enum Failure {
     /// No such path.
     #[error("no such path; /openapi.json lists what is served")]
     UnknownPath,
+    /// The path is served on another port of this node.
+    #[error("{wrong}")]
+    WrongPort {
+        /// The port that the request needs.
+        wrong: WrongPort,
+        /// The listener that got it.
+        info: PortInfo,
+    },
     /// The path exists, but not with this method.
     #[error("this path does not take that method; it takes {allow}")]
     MethodNotAllowed {
@@ -106,7 +118,9 @@ impl Failure {
             | Self::Gap { error, .. }
             | Self::Part { error, .. }
             | Self::Batch { error, .. } => error.code(),
-            Self::KeyAbsent { .. } | Self::UnknownPath => "not_found",
+            Self::KeyAbsent { .. } => "not_found",
+            Self::UnknownPath => "unknown_route",
+            Self::WrongPort { .. } => WrongPort::CODE,
             Self::NotModified { .. } => "not_modified",
             Self::MethodNotAllowed { .. } => "method_not_allowed",
             Self::Foreign(refusal) => refusal.code(),
@@ -127,6 +141,7 @@ impl Failure {
             }
             Self::Gap { cursor, .. } => json!({ "cursor": cursor }),
             Self::KeyAbsent { revision } => json!({ "revision": revision }),
+            Self::WrongPort { wrong, .. } => json!({ "port": wrong.port }),
             Self::MethodNotAllowed { allow } => json!({ "allow": allow }),
             Self::NotModified { .. }
             | Self::UnknownPath
@@ -139,6 +154,9 @@ impl Failure {
     /// Headers that belong to the status, beside the body's.
     fn headers(&self, response: &mut HttpResponse) {
         let headers = response.headers_mut();
+        if !matches!(self, Self::NotModified { .. }) {
+            headers.insert(ERROR_CODE, HeaderValue::from_static(self.code()));
+        }
         match self {
             Self::Service(error)
             | Self::Gap { error, .. }
@@ -156,6 +174,10 @@ impl Failure {
                 headers.insert(header::ETAG, super::etag::format(*mod_revision));
                 let (name, value) = super::etag::NO_CACHE;
                 headers.insert(name, value);
+            }
+            Self::WrongPort { info, .. } => {
+                let info = HeaderValue::try_from(info.to_string()).expect("words and numbers are ASCII");
+                headers.insert(HeaderName::from_static(PortInfo::HEADER), info);
             }
             Self::MethodNotAllowed { allow } => {
                 let allow = HeaderValue::from_str(allow).expect("method names are ASCII tokens");
@@ -178,7 +200,8 @@ impl ResponseError for Failure {
             Self::MethodNotAllowed { .. } => StatusCode::METHOD_NOT_ALLOWED,
             Self::Foreign(_) => StatusCode::FORBIDDEN,
             Self::BodyStalled(_) => StatusCode::REQUEST_TIMEOUT,
-            Self::BodyBroken(_) => StatusCode::BAD_REQUEST,
+            // Not 404, which scripts take for an absent key.
+            Self::BodyBroken(_) | Self::WrongPort { .. } => StatusCode::BAD_REQUEST,
         }
     }
 

@@ -26,6 +26,11 @@ use crate::edge::stall::STALL;
 /// The paths under which the calls are mounted: their own, and those of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
 
+/// The roots of etcd's API version 2, which is not served. Its clients would take the HTTP API's 404 in JSON
+/// for an absent key, so they get the other front's response.
+const V2_PREFIXES: [&str; 6] =
+    ["/v2/keys", "/v2/members", "/v2/machines", "/v2/stats", "/v2/leader", "/v2/auth"];
+
 /// Pieces of a body that may wait to be taken.
 const PIECES_AHEAD: usize = 1;
 
@@ -50,7 +55,7 @@ pub(super) fn routes_with(
     stall: Duration,
 ) -> impl Fn(&mut web::ServiceConfig) + Clone + Send + use<> {
     move |config| {
-        for prefix in PREFIXES {
+        for prefix in PREFIXES.into_iter().chain(V2_PREFIXES) {
             let calls = Arc::clone(&calls);
             let answer = move |request: HttpRequest, payload: Payload| {
                 call(Arc::clone(&calls), stall, request, payload)

@@ -14,7 +14,6 @@ use super::{
     access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
     quotas, stamps, status, txn, watch,
 };
-use crate::error::Error;
 
 /// The path of the page.
 const PAGE: &str = "/docs/";
@@ -105,7 +104,8 @@ pub(super) async fn page(call: Call) -> Result<HttpResponse, Failure> {
     call.caller().may_look().await?;
     let file = call.request.uri().path().strip_prefix(PAGE).ok_or(Failure::UnknownPath)?;
     let found = utoipa_swagger_ui::serve(file, Arc::clone(&PAGE_CONFIG))
-        .map_err(|error| Error::NotFound(format!("the page's file can't be served: {error}")))?
+        .ok()
+        .flatten()
         .ok_or(Failure::UnknownPath)?;
     let mut response = HttpResponse::Ok();
     // A page around it could lead the clicks of somebody whose browser knows the password.

@@ -225,7 +225,12 @@ fn run(
     let workers = options.workers.max(1);
     let places = Arc::clone(&options.connections);
     let acceptor = Arc::clone(&options.acceptor);
-    let entrance = Entrance { party, origins: Arc::clone(&options.origins), console: options.console };
+    let entrance = Entrance {
+        party,
+        port_info: acceptor.port_info(),
+        origins: Arc::clone(&options.origins),
+        console: options.console,
+    };
     let shutdown_seconds = options.shutdown_timeout.as_millis().div_ceil(1000) as u64;
     let (started, handle) = std::sync::mpsc::sync_channel(1);
     let (ending, ended) = oneshot::channel();

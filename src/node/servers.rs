@@ -67,7 +67,7 @@ impl Servers {
         };
         let (mut servers, mut files) = (Vec::new(), Vec::new());
         for listener in listeners.grpc {
-            let acceptor = if listener.speaks_tls { links.grpc() } else { links.grpc_in_plain_text() };
+            let acceptor = links.grpc(listener.speaks_tls, listener.only_probes);
             let options = ServerOptions { acceptor, only_probes: listener.only_probes, ..grpc.clone() };
             servers.push(GrpcServer::start(listener.door, EtcdApi::clone(etcd), options, runtime)?);
             files.extend(listener.file);

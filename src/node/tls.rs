@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvorum_tls::{
-    Acceptor, ClusterSecret, Connector, Expiry, Files, HTTP_1, HTTP_2, Names, Owner, Policy, Refusals,
-    SelfSigned, Settings, Tls, Version, keep_up_to_date,
+    Acceptor, ClusterSecret, Connector, Expiry, Files, HTTP_1, HTTP_2, Names, Owner, Policy, PortInfo,
+    PortKind, Refusals, SelfSigned, Settings, Tls, Version, keep_up_to_date,
 };
 
 use super::StartError;
 use crate::command::place_of;
 use crate::config::{Config, TlsIdentity, TlsSide, TlsVersion};
+use crate::local::Addrs;
 use crate::metrics::{Figures, Labels};
 use crate::openraft_network::Carrier;
 use crate::store::data_dir::DataDir;
@@ -43,6 +44,9 @@ pub(super) struct Links {
     peers: Side,
     secret: Option<Arc<ClusterSecret>>,
     refusals: Arc<Refusals>,
+    /// The ports that callers of a wrong one are sent to.
+    client_port: Option<u16>,
+    peer_port: Option<u16>,
 }
 
 impl Links {
@@ -62,6 +66,8 @@ impl Links {
             clients: side("clients", &config.security.tls.clients)?,
             peers: side("peers", &config.security.tls.peers)?,
             refusals: Arc::default(),
+            client_port: None,
+            peer_port: None,
         };
         links.warn(security.demands_secret());
         Ok(links)
@@ -86,36 +92,45 @@ impl Links {
         [&self.clients, &self.peers].into_iter().filter_map(|side| side.tls.as_ref())
     }
 
+    /// Has listeners name the node's ports to callers of a wrong one. Without `serves_http` the node has
+    /// no port for clients of its own API.
+    pub(super) fn with_ports(self, addrs: &Addrs, serves_http: bool) -> Self {
+        let peer_port = addrs.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        Self { client_port: serves_http.then(|| addrs.http.port()), peer_port, ..self }
+    }
+
     /// The acceptor for clients over HTTP, and for peers if they share the listener.
     pub(super) fn http(&self, with_peers: bool) -> Arc<Acceptor> {
         let peers = with_peers.then(|| self.peers.policy());
-        self.acceptor("http", &[HTTP_1], Some(self.clients.policy()), peers)
+        let kind = (!with_peers).then_some(PortKind::Client);
+        self.acceptor("http", kind, &[HTTP_1], Some(self.clients.policy()), peers)
     }
 
     /// The acceptor for peers that have a listener of their own.
     pub(super) fn peer(&self) -> Arc<Acceptor> {
-        self.acceptor("peer", &[HTTP_1], None, Some(self.peers.policy()))
+        self.acceptor("peer", Some(PortKind::Peer), &[HTTP_1], None, Some(self.peers.policy()))
     }
 
-    /// The acceptor for clients of etcd.
-    pub(super) fn grpc(&self) -> Arc<Acceptor> {
-        self.acceptor("grpc", &[HTTP_2, HTTP_1], Some(self.clients.policy()), None)
-    }
-
-    /// The acceptor for clients of etcd at a place where no TLS is spoken, whatever certificates there are.
-    pub(super) fn grpc_in_plain_text(&self) -> Arc<Acceptor> {
-        self.acceptor("grpc", &[HTTP_2, HTTP_1], Some(Policy::default()), None)
+    /// The acceptor for clients of etcd, or for their probes alone. Unless it `speaks_tls`, it speaks plain
+    /// text whatever certificates there are.
+    pub(super) fn grpc(&self, speaks_tls: bool, only_probes: bool) -> Arc<Acceptor> {
+        let clients = if speaks_tls { self.clients.policy() } else { Policy::default() };
+        let kind = if only_probes { PortKind::Metrics } else { PortKind::Etcd };
+        self.acceptor("grpc", Some(kind), &[HTTP_2, HTTP_1], Some(clients), None)
     }
 
     fn acceptor(
         &self,
         listener: &'static str,
+        kind: Option<PortKind>,
         protocols: &'static [&'static [u8]],
         clients: Option<Policy>,
         peers: Option<Policy>,
     ) -> Arc<Acceptor> {
         let acceptor = Acceptor::new(listener, protocols, clients, peers, Arc::clone(&self.refusals));
-        Arc::new(acceptor.with_secret(self.secret.clone()))
+        let info =
+            kind.map(|kind| PortInfo { kind, client_port: self.client_port, peer_port: self.peer_port });
+        Arc::new(acceptor.with_secret(self.secret.clone()).with_port_info(info))
     }
 
     /// The way to the peers.

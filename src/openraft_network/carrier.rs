@@ -5,6 +5,7 @@
 
 use hyper::{Request, Response};
 pub(super) use kvorum_tls::OWN_EXPIRED;
+use kvorum_tls::WrongPort;
 
 use super::transport::{PeerBody, Purpose};
 
@@ -15,16 +16,22 @@ pub use real::Carrier;
 
 /// Why a request was not answered.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about one failure")]
 pub struct Lost {
     /// No connection: the peer certainly did not see the request.
     pub is_unseen: bool,
     /// The peer is there, and does not prove the cluster's secret.
     pub lacks_secret: bool,
+    /// The address is a node's port for something else than peers.
+    pub is_wrong_port: bool,
     /// The peer's system has said that nothing listens there.
     pub is_refused: bool,
     /// Why.
     pub reason: String,
 }
+
+/// The code of a call that has reached another port of a node than its peer port.
+pub const WRONG_PORT: &str = WrongPort::CODE;
 
 #[cfg(not(feature = "simulation"))]
 mod real {
@@ -41,7 +48,7 @@ mod real {
     use hyper_util::client::legacy::Client;
     use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
     use hyper_util::rt::{TokioIo, TokioTimer};
-    use kvorum_tls::{ConnectError, Connector, Stream, refused_certificate};
+    use kvorum_tls::{ConnectError, Connector, PortInfo, PortKind, Stream, refused_certificate};
     use parking_lot::Mutex;
     use tokio::net::TcpStream;
     use tokio::runtime::{self, Handle};
@@ -133,9 +140,27 @@ mod real {
                     matches!(cause.downcast_ref(), Some(ConnectError::NoSecret | ConnectError::OtherSecret));
                 let is_refused =
                     cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused);
-                Lost { is_unseen: error.is_connect(), lacks_secret, is_refused, reason: cause.to_string() }
+                let is_wrong_port = matches!(cause.downcast_ref(), Some(ConnectError::WrongPort(_)));
+                Lost {
+                    is_unseen: error.is_connect(),
+                    lacks_secret,
+                    is_wrong_port,
+                    is_refused,
+                    reason: cause.to_string(),
+                }
             };
-            client.request(request).await.map_err(lost)
+            let response = client.request(request).await.map_err(lost)?;
+            let port =
+                response.headers().get(PortInfo::HEADER).and_then(|info| PortInfo::parse(info.as_bytes()));
+            match port.and_then(|port| port.mismatch(PortKind::Peer)) {
+                Some(wrong) => Err(Lost {
+                    is_unseen: true,
+                    is_wrong_port: true,
+                    reason: wrong.to_string(),
+                    ..Lost::default()
+                }),
+                None => Ok(response),
+            }
         }
     }
 

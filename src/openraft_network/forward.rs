@@ -340,13 +340,14 @@ pub enum ManageError {
 
 /// The codes that an [`Error::Conflict`] may carry, so that one that travelled
 /// keeps its place in the documented list.
-const CONFLICT_CODES: [&str; 7] = [
+const CONFLICT_CODES: [&str; 8] = [
     "already_initialized",
     "membership_change_in_progress",
     "unreachable_majority",
     "unreachable_successor",
     "node_id_in_use",
     "wrong_node",
+    "wrong_port",
     "not_a_voter",
 ];
 

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 pub use super::carrier::AnswerBody;
-use super::carrier::{Carrier, Lost};
+use super::carrier::{Carrier, Lost, WRONG_PORT};
 use super::contacts::Contacts;
 use super::members_key;
 use super::traffic::{Exchange, PeerFigures, Traffic};
@@ -28,6 +28,7 @@ use super::wire::{
 };
 use crate::NodeId;
 use crate::command::PASS_LEVEL;
+use crate::error::Error;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
 
@@ -126,6 +127,13 @@ impl CallError {
     /// True if the peer is there, and takes no connection since this node's certificate has ended.
     pub fn is_for_ended_certificate(&self) -> bool {
         matches!(self, Self::Unreachable { reason, .. } if reason == super::carrier::OWN_EXPIRED)
+    }
+
+    /// Returns the error for an operator who gave this address, if it is not the node's peer port.
+    pub fn wrong_port(&self) -> Option<Error> {
+        let Self::Refused { addr, message, .. } = self else { return None };
+        let message = format!("{addr} is not a peer address: {message}");
+        (self.code() == Some(WRONG_PORT)).then_some(Error::Conflict { code: WRONG_PORT, message })
     }
 
     /// The stable code of the peer's refusal, if it was one and has any.
@@ -385,13 +393,16 @@ impl Transport {
         let request = request.body(body).map_err(|error| broken(error.to_string()))?;
         let response = inner.carrier.send(purpose, request).await.map_err(|lost| {
             self.exchange(target).failed();
-            let Lost { is_unseen, lacks_secret, is_refused: _, reason } = lost;
+            let Lost { is_unseen, lacks_secret, is_wrong_port, is_refused: _, reason } = lost;
             if !is_unseen {
                 return broken(reason);
             }
             inner.contacts.note_reachable(target, addr, Err(&reason));
             let (addr, status) = (addr.to_owned(), StatusCode::UNAUTHORIZED);
-            if lacks_secret {
+            if is_wrong_port {
+                let (status, code) = (StatusCode::BAD_REQUEST, Some(WRONG_PORT.to_owned()));
+                CallError::Refused { target, addr, status, code, message: reason }
+            } else if lacks_secret {
                 CallError::Refused { target, addr, status, code: None, message: reason }
             } else {
                 CallError::Unreachable { target, addr, reason }

@@ -59,6 +59,8 @@ mod partition;
 #[cfg(test)]
 mod peers;
 #[cfg(test)]
+mod ports;
+#[cfg(test)]
 mod readiness;
 #[cfg(test)]
 mod readme;

@@ -52,6 +52,20 @@ async fn the_folders_start_a_cluster_that_is_closed_from_its_first_moment_and_ta
     let (is_in, told) = run(&format!("KVORUM_PASSWORD={password} {}", line("kvorum login "))).await;
     assert!(is_in, "{told}");
     assert_eq!(run("kvorum put k v").await, (true, "revision 2 (created)\n".to_owned()));
+    let ca = "--cacert kvorum-setup/admin/ca.crt";
+    let to_client = format!("this is the node's peer port; use its client port, {http}");
+    let to_peer = |found| format!("this is the node's {found} port; use its peer port, {peer}");
+    for (command, advice) in [
+        (format!("status --endpoints 127.0.0.1:{peer} {ca}"), to_client.clone()),
+        (format!("get k --endpoints 127.0.0.1:{peer} {ca}"), to_client.clone()),
+        (format!("get k --endpoints http://127.0.0.1:{peer}"), to_client),
+        (format!("member add 9 127.0.0.3:{http}"), to_peer("client")),
+        (format!("member add 9 127.0.0.3:{grpc}"), to_peer("etcd")),
+        (format!("member move 3 127.0.0.3:{http}"), to_peer("client")),
+    ] {
+        let (succeeds, told) = run(&format!("kvorum {command}")).await;
+        assert!(!succeeds && told.contains(&advice), "{command}: {told}");
+    }
     operator.ok("kvorum setup --nodes kv4=127.0.0.4", &turn).await;
     running.push(start(&operator, line("kvorum serve "), "kv4"));
     eventually("all four vote", async || {

@@ -98,6 +98,21 @@ test('a retried write keeps its stamp, and a stale one is replaced only if no at
   assert.deepEqual(await put('lost', 'stale_stamp'), ['lost', 's1', 's1']);
 }, { expects }));
 
+test('a 404 of a proxy is not shown as an absent key', () => visit(cluster, '#/keys', async (page) => {
+  await isReady(page);
+  const [absent, proxied] = await page.evaluate(async () => {
+    const [{ readKey }, { fetch: real }] = [await import('/console/value.js'), window];
+    const first = await readKey('absent');
+    const body = JSON.stringify({ error: { code: 'not_found', message: 'no such upstream' } });
+    window.fetch = async (url, given) => (url.includes('/v1/kv/absent') ? new Response(body, { status: 404 }) : real(url, given));
+    const second = await readKey('absent');
+    window.fetch = real;
+    return [first, second];
+  });
+  assert.deepEqual(absent, { bytes: null, revision: 0 });
+  assert.equal(proxied.error.message, 'no such upstream');
+}, { expects: /net::ERR_|status of (404|50[34])/ }));
+
 test('the last hour lists only what is known', () => visit(cluster, '#/keys', async (page) => {
   // A step is the nodes with figures and those that were ready, by their digits.
   const listed = (down, ...given) => page.evaluate(async (dead, pairs) => {

@@ -298,7 +298,7 @@ for node in 1 2 3; do
 done
 expect_error 1 POST /write '{"Put":{"key":' 400 invalid_request 'a malformed body is refused'
 expect_error 1 POST /write '{"Get":{"key":"k"}}' 400 invalid_request 'an unknown command is refused'
-expect_error 1 GET /no/such/path - 404 not_found 'an unknown path is refused'
+expect_error 1 GET /no/such/path - 404 unknown_route 'an unknown path is refused'
 expect_error 1 GET /write - 405 method_not_allowed 'a wrong method is refused'
 
 begin # 2

@@ -18,13 +18,16 @@ use replace::ReplaceArgs;
 
 pub(crate) const MEMBER_HELP: &str = help!(
     "  kvorum member list
-  kvorum member add 4 10.0.0.4:21001 --promote
-  kvorum member replace 3 10.0.0.4:21001
-  kvorum member move 3 10.0.0.9:21001
+  kvorum member add 4 10.0.0.4:21002 --promote
+  kvorum member replace 3 10.0.0.4:21002
+  kvorum member move 3 10.0.0.9:21002
   kvorum member remove 2
 
 A node joins as a learner, which receives all data and has no vote, and becomes a
-voter by being promoted. Change one member at a time."
+voter by being promoted. Change one member at a time.
+
+Addresses are peer addresses: port 21002 for nodes from `kvorum setup`, and the port of
+--http-addr for a node without --peer-addr."
 );
 const LIST_HELP: &str = help!("  kvorum member list\n  kvorum member list -o json");
 const ADD_HELP: &str = help!(
@@ -37,7 +40,7 @@ command to wait again."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");
 const MOVE_HELP: &str = help!(
-    "  kvorum member move 3 10.0.0.9:21001
+    "  kvorum member move 3 10.0.0.9:21002
 
 Then stop the node, and start it with its data folder at the new address. The old address
 counts until the node answers at the new one. Moving it to the old one calls the move off."
@@ -79,7 +82,7 @@ pub enum MemberAction {
     Add {
         /// The new node's id, which no member has
         id: u64,
-        /// Where the other nodes reach it
+        /// Its peer address: port 21002 for a node from `kvorum setup`
         #[arg(value_name = "HOST:PORT")]
         addr: String,
         /// Make it a voter as soon as it has caught up
@@ -104,7 +107,7 @@ pub enum MemberAction {
     Move {
         /// The member's id
         id: u64,
-        /// The address at which the other nodes are to reach it
+        /// Its new peer address: port 21002 for a node from `kvorum setup`
         #[arg(value_name = "HOST:PORT")]
         addr: String,
         #[command(flatten)]

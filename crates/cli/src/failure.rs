@@ -283,7 +283,7 @@ fn hint_for(error: &Error) -> Option<&'static str> {
             "someone else may hold it by now; see `kvorum status`, and give --ttl more time"
         }
         Error::BatchStopped { .. } | Error::Protocol { .. } => {
-            "check --endpoints: is another service listening there, or is it the node's port for etcd?"
+            "check --endpoints: is another service or a proxy listening there?"
         }
     })
 }
@@ -293,6 +293,7 @@ fn hint_for_refusal(code: &str) -> Option<&'static str> {
         "user_not_found" => "`kvorum user list` shows all users",
         "role_not_found" => "`kvorum role list` shows all roles",
         "right_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
+        "unknown_route" => "the node may run an older release, or a proxy may have changed the path",
         "user_exists" => "`kvorum user passwd` gives it another password",
         "no_root_user" | "no_root_role" => "`kvorum auth enable` sets that up",
         "unauthorized" => {
@@ -356,6 +357,7 @@ mod tests {
             (condition, Exit::ConditionFailed),
             (api("not_found"), Exit::NotFound),
             (api("lease_not_found"), Exit::NotFound),
+            (api("unknown_route"), Exit::Failed),
             (api("unauthorized"), Exit::Failed),
             (api("user_not_found"), Exit::NotFound),
             (api("right_not_granted"), Exit::NotFound),

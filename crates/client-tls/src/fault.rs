@@ -10,7 +10,7 @@ use rustls::{AlertDescription, CertificateError, ClientConnection, InvalidMessag
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::{Flaw, Usage};
+use crate::{Flaw, PortInfo, PortKind, Usage, WrongPort};
 
 /// How long a server may take to answer a greeting.
 const GREETING: Duration = Duration::from_secs(1);
@@ -51,6 +51,9 @@ pub enum Fault {
     /// The server does not take the client's certificate.
     #[error("it does not take this client's certificate: {0}")]
     CertificateRefused(&'static str),
+    /// The address is a node's port for something else than clients.
+    #[error(transparent)]
+    WrongPort(WrongPort),
     /// Anything else.
     #[error("TLS failed: {0}")]
     Other(String),
@@ -68,6 +71,15 @@ impl Fault {
         let is_end = |cause: &io::Error| kinds.contains(&cause.kind());
         let ended = || causes(error).filter_map(|cause| cause.downcast_ref()).any(is_end);
         Self::of(error).or_else(|| ended().then_some(Self::Closed))
+    }
+
+    /// Replaces the fault by [`Self::WrongPort`] if `addr`, which is `host:port`, is not a node's client
+    /// port. Other ports have other certificates or none, so the handshake fails for misleading reasons.
+    pub async fn or_wrong_port(self, addr: &str) -> Self {
+        if !self.lasts() {
+            return self;
+        }
+        PortInfo::probe(TcpStream::connect(addr), PortKind::Client).await.map_or(self, Self::WrongPort)
     }
 
     /// True if the same will happen again until somebody fixes it. A server that only ended the connection

@@ -12,6 +12,7 @@ mod fault;
 mod flaw;
 #[cfg(feature = "options")]
 mod options;
+mod port;
 mod shown;
 mod trusted;
 mod verifier;
@@ -29,6 +30,7 @@ pub use fault::{Fault, plain_names, speaks_tls};
 pub use flaw::Flaw;
 #[cfg(feature = "options")]
 pub use options::Options;
+pub use port::{PortInfo, PortKind, WrongPort};
 pub use trusted::{Trusted, Usage};
 pub use verifier::AnyServer;
 

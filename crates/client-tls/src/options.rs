@@ -97,6 +97,9 @@ impl Fault {
             }
             Self::CertificateWanted => "show one with --cert and --key, or KVORUM_CERT and KVORUM_KEY",
             Self::CertificateRefused(_) => "show another one with --cert and --key",
+            Self::WrongPort(_) => {
+                "name the nodes' client ports (--http-addr) in --endpoints; `kvorum status` and `kvorum member list` show peer addresses"
+            }
             Self::Other(_) => "check --cacert, --cert and --key",
         }
     }

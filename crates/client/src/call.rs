@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_client_tls::{Fault, speaks_tls};
+use kvorum_client_tls::{Fault, PortInfo, PortKind, speaks_tls};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -33,6 +33,9 @@ pub(crate) const SHORTEST_ATTEMPT: Duration = Duration::from_millis(500);
 
 /// Tells a node how many milliseconds its answer is waited for.
 const TIMEOUT: HeaderName = HeaderName::from_static("x-kvorum-timeout-ms");
+
+/// Repeats the code of an error. Only a node sends it.
+const ERROR_CODE: HeaderName = HeaderName::from_static("x-kvorum-error");
 
 /// Lets the cluster recognise a write that it has carried out already.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -581,11 +584,12 @@ fn answer_within(limit: Duration) -> Duration {
 /// the call out.
 async fn fault(call: &Call, endpoint: &Endpoint, error: &reqwest::Error) -> Option<Fault> {
     if endpoint.scheme() == Scheme::Https {
-        return if error.is_connect() {
+        let fault = if error.is_connect() {
             Fault::of_handshake(error)
         } else {
             Fault::of(error).filter(Fault::is_of_client)
         };
+        return Some(fault?.or_wrong_port(endpoint.authority()).await);
     }
     if error.is_connect() || error.is_timeout() {
         return None;
@@ -649,9 +653,15 @@ fn refused<T>(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Attempt<T> {
+    let port = headers.get(PortInfo::HEADER).and_then(|value| PortInfo::parse(value.as_bytes()));
+    if let Some(wrong) = port.and_then(|port| port.mismatch(PortKind::Client)) {
+        return kept_apart(endpoint, Fault::WrongPort(wrong));
+    }
     let retry_after =
         headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()).map(Duration::from_secs);
     let told = match serde_json::from_slice::<ErrorBody>(body) {
+        // Many proxies and services send the same JSON, and their 404 does not mean that a key is absent.
+        Ok(_) if status == StatusCode::NOT_FOUND && !headers.contains_key(ERROR_CODE) => None,
         Ok(ErrorBody { error }) => Some((status.as_u16(), error)),
         Err(_) if call.path.starts_with("/v3/") => etcd_error::read(body, call.effect.changes_something()),
         Err(_) => None,

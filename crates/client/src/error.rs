@@ -4,7 +4,7 @@
 //! may the write have happened? Only [`Error::OutcomeUnknown`] leaves the second
 //! one open.
 
-use kvorum_client_tls::Fault;
+use kvorum_client_tls::{Fault, WrongPort};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -64,7 +64,7 @@ pub enum Error {
     Transport {
         /// Each endpoint and what kept it from answering.
         message: String,
-        /// The fault, if TLS is what keeps the client and one of them apart.
+        /// The fault, if TLS or a wrong port is what keeps the client and one of them apart.
         tls: Option<Fault>,
     },
     /// A read was not answered in time, or an operation of the cluster goes on
@@ -119,8 +119,8 @@ impl Error {
     }
 
     /// A stable machine-readable code: the cluster's own, or one of
-    /// `invalid_input`, `unreachable`, `lease_lost` and `protocol` for what the
-    /// client found.
+    /// `invalid_input`, `unreachable`, `wrong_port`, `lease_lost` and `protocol` for
+    /// what the client found.
     pub fn code(&self) -> &str {
         match self {
             Self::InvalidInput(_) => "invalid_input",
@@ -128,6 +128,7 @@ impl Error {
             Self::Unauthenticated { code, .. } | Self::Api { code, .. } => code,
             Self::PermissionDenied { .. } => PERMISSION_DENIED,
             Self::Unavailable { .. } => "unavailable",
+            Self::Transport { tls: Some(Fault::WrongPort(_)), .. } => WrongPort::CODE,
             Self::Transport { .. } => "unreachable",
             Self::Timeout { .. } => "timeout",
             Self::OutcomeUnknown { .. } => "outcome_unknown",

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvorum_client_tls::{PortInfo, PortKind};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor as Hello, ClientHello};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -69,6 +70,7 @@ pub struct Acceptor {
     secret: Option<Arc<ClusterSecret>>,
     patience: Duration,
     refusals: Arc<Refusals>,
+    port_info: Option<PortInfo>,
 }
 
 /// A connection that was accepted.
@@ -128,7 +130,20 @@ impl Acceptor {
             secret: None,
             patience: Duration::from_secs(10),
             refusals,
+            port_info: None,
         }
+    }
+
+    /// Sets the description that callers get who have connected to the wrong port. A listener that serves
+    /// both clients and peers has none.
+    #[must_use]
+    pub fn with_port_info(self, port_info: Option<PortInfo>) -> Self {
+        Self { port_info, ..self }
+    }
+
+    /// Returns what [`Self::with_port_info`] has set.
+    pub fn port_info(&self) -> Option<PortInfo> {
+        self.port_info
     }
 
     /// The same, where members prove `secret` if there is one and members are served.
@@ -198,14 +213,16 @@ impl Acceptor {
             if accepted.is_for_clients || accepted.is_for_peers {
                 return Ok(Some(accepted));
             }
+            let first = first.get(..seen).unwrap_or_default();
             if let Stream::Plain(mut stream) = accepted.stream {
-                let first = first.get(..seen).unwrap_or_default();
                 if first.first().is_some_and(u8::is_ascii_uppercase) && first != PREFACE {
-                    refuse(&mut stream, "This port speaks TLS: use https:// instead of http://.").await;
+                    self.refuse(&mut stream, "This port speaks TLS: use https:// instead of http://.").await;
                 }
                 farewell(&mut stream).await;
             }
-            return Err(Refused { cause: Cause::PlainText, tls: None });
+            // A probe follows a failed handshake, whose real cause is in the log already.
+            let is_probe = PortInfo::PROBE_METHOD.as_bytes().starts_with(first);
+            return if is_probe { Ok(None) } else { Err(Refused { cause: Cause::PlainText, tls: None }) };
         }
         let mut hello = LazyConfigAcceptor::new(Hello::default(), stream);
         let mut start = match (&mut hello).await {
@@ -217,11 +234,15 @@ impl Acceptor {
                 return Err(Refused { cause: Cause::of(&error), tls: None });
             }
         };
-        let Some(Terms { config, tls, is_peers }) = self.terms(&start.client_hello()) else {
-            // As a listener without any TLS answers, by which clients know what is wrong.
-            refuse(&mut start.io, "This port speaks plain text: use http:// instead of https://.").await;
-            farewell(&mut start.io).await;
-            return Err(Refused { cause: Cause::Protocol, tls: None });
+        let Terms { config, tls, is_peers } = match self.terms(&start.client_hello()) {
+            Ok(terms) => terms,
+            Err(cause) => {
+                // As a listener without any TLS answers, by which clients know what is wrong.
+                let advice = "This port speaks plain text: use http:// instead of https://.";
+                self.refuse(&mut start.io, advice).await;
+                farewell(&mut start.io).await;
+                return Err(Refused { cause, tls: None });
+            }
         };
         let mut stream = match start.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
@@ -251,7 +272,7 @@ impl Acceptor {
 
     /// The terms for somebody who opens with `hello`. If one party alone has certificates, everybody who
     /// speaks TLS is met with them. A member that offers what this node lacks is told so by the handshake.
-    fn terms(&self, hello: &ClientHello<'_>) -> Option<Terms<'_>> {
+    fn terms(&self, hello: &ClientHello<'_>) -> Result<Terms<'_>, Cause> {
         let names = |protocol| hello.alpn().is_some_and(|mut named| named.any(|name| name == protocol));
         let is_a_member = [PEER_PROTOCOL, SECRET_PROTOCOL, PEER_AND_SECRET_PROTOCOL].into_iter().any(names);
         let by_secret = || {
@@ -269,13 +290,38 @@ impl Acceptor {
             let tls = self.clients.as_ref()?.tls.as_deref()?;
             Some(Terms { config: tls.server(self.protocols), tls: Some(tls), is_peers: false })
         };
-        if !is_a_member {
+        let wanted = if is_a_member { PortKind::Peer } else { PortKind::Client };
+        let is_wrong_port = self.port_info.and_then(|info| info.mismatch(wanted)).is_some();
+        let terms = if !is_a_member {
             as_client().or_else(as_member)
+        } else if is_wrong_port {
+            // A handshake with the clients' certificate would fail for a misleading reason.
+            None
         } else if names(SECRET_PROTOCOL) && self.peers.as_ref().is_some_and(Policy::takes_plain_text) {
             by_secret().or_else(as_member).or_else(as_client)
         } else {
             as_member().or_else(by_secret).or_else(as_client)
-        }
+        };
+        terms.ok_or(if is_wrong_port && (is_a_member || self.clients.is_none()) {
+            Cause::WrongPort
+        } else {
+            Cause::Protocol
+        })
+    }
+
+    /// Gives `advice` to a client, as an answer of HTTP/1.1 in plain text.
+    async fn refuse(&self, stream: &mut TcpStream, advice: &str) {
+        let port = self.port_info.map(|info| format!("{}: {info}\r\n", PortInfo::HEADER)).unwrap_or_default();
+        // The caller may be a node without certificates, for which the advice is right, or a client.
+        let wrong = self.port_info.filter(|_| self.clients.is_none());
+        let wrong = wrong.and_then(|info| info.mismatch(PortKind::Client));
+        let note = wrong.map(|wrong| format!(" For clients, {wrong}.")).unwrap_or_default();
+        let length = advice.len() + note.len() + 1;
+        let answer = format!(
+            "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n{port}connection: close\r\n\r\n{advice}{note}\n"
+        );
+        // It may have gone.
+        let _ = stream.write_all(answer.as_bytes()).await;
     }
 
     fn secured(
@@ -297,16 +343,6 @@ impl Acceptor {
             stream: Stream::Tls(Box::new(TlsStream::Server(stream))),
         }
     }
-}
-
-/// Gives `advice` to a client, as an answer of HTTP/1.1 in plain text.
-async fn refuse(stream: &mut TcpStream, advice: &str) {
-    let length = advice.len() + 1;
-    let answer = format!(
-        "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{advice}\n"
-    );
-    // It may have gone.
-    let _ = stream.write_all(answer.as_bytes()).await;
 }
 
 /// Lets the other side read what it was told last. A connection that is closed while there is

@@ -45,6 +45,8 @@ pub enum Cause {
     Version,
     /// It wants a protocol that is not spoken here.
     Protocol,
+    /// It is a client at the peer port, or a node at a port for clients.
+    WrongPort,
     /// It does not prove the cluster's secret.
     Secret,
     /// It took too long.
@@ -74,6 +76,7 @@ impl Cause {
             Self::Distrust => "distrust",
             Self::Version => "version",
             Self::Protocol => "protocol",
+            Self::WrongPort => "wrong_port",
             Self::Secret => "secret",
             Self::Silence => "silence",
             Self::Left => "left",
@@ -161,6 +164,10 @@ impl Cause {
             Self::Protocol => {
                 "it wants a protocol that is not spoken on this port; if it is a node, give all nodes a cluster \
                  secret or none, and certificates for each other or none"
+            }
+            Self::WrongPort => {
+                "it has connected to the wrong port; give clients the client port (--http-addr), and nodes the \
+                 peer port (--peer-addr)"
             }
             Self::Secret => OTHER_SECRET,
             Self::Silence => "its handshake took too long",

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_client_tls::{Flaw, plain_names};
+use kvorum_client_tls::{Flaw, PortInfo, PortKind, WrongPort, plain_names};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::net::TcpStream;
@@ -45,6 +45,9 @@ pub enum ConnectError {
     /// The other side does not prove this node's secret.
     #[error("{OTHER_SECRET}")]
     OtherSecret,
+    /// The address is a node's port for something else than peers.
+    #[error("{0}")]
+    WrongPort(WrongPort),
     /// The handshake failed.
     #[error("{0}")]
     Refused(String),
@@ -98,11 +101,13 @@ impl Connector {
             let (config, name) = secret.client();
             offers.push((config, name, None));
         }
+        let mut has_plain_reply = false;
         for (config, name, tls) in offers {
             let stream = dial().await.map_err(unreachable)?;
             let shaken = timeout(PATIENCE, Box::pin(self.shake_hands(stream, config, name, tls.is_none())));
             match shaken.await {
                 Ok(Ok(stream)) => return stream.ok_or(ConnectError::OtherSecret),
+                Ok(Err(error)) if is_plain_reply(&error) => has_plain_reply = true,
                 Ok(Err(error)) if lacks_the_offer(&error) => {}
                 Ok(Err(error)) => return Err(ConnectError::Refused(explain(&error, tls, host))),
                 Err(_) => {
@@ -112,13 +117,14 @@ impl Connector {
                 }
             }
         }
-        if demands_secret {
-            Err(ConnectError::NoSecret)
-        } else if self.policy.takes_plain_text() {
-            dial().await.map(Stream::Plain).map_err(unreachable)
-        } else {
-            Err(ConnectError::NoCertificates)
+        if !demands_secret && self.policy.takes_plain_text() {
+            return dial().await.map(Stream::Plain).map_err(unreachable);
         }
+        // A port for clients replies to a node's handshake in plain text, as a node without TLS does.
+        if has_plain_reply && let Some(wrong) = PortInfo::probe(dial(), PortKind::Peer).await {
+            return Err(ConnectError::WrongPort(wrong));
+        }
+        Err(if demands_secret { ConnectError::NoSecret } else { ConnectError::NoCertificates })
     }
 
     /// `None` if the secret had to be proven and was not. That is so `without_files` whatever the other side
@@ -142,15 +148,14 @@ impl Connector {
     }
 }
 
-/// Whether the other side speaks plain text, or none of the protocols that it was offered.
+/// Whether the other side has replied to a handshake in plain text.
+fn is_plain_reply(error: &io::Error) -> bool {
+    matches!(tls_error(error), Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)))
+}
+
+/// Whether the other side speaks none of the protocols that it was offered.
 fn lacks_the_offer(error: &io::Error) -> bool {
-    matches!(
-        tls_error(error),
-        Some(
-            Error::InvalidMessage(InvalidMessage::InvalidContentType)
-                | Error::AlertReceived(AlertDescription::NoApplicationProtocol)
-        )
-    )
+    matches!(tls_error(error), Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
 /// The failure of a handshake with `host`, by the files of `tls` if it was made with any, and what to do.

@@ -34,7 +34,7 @@ pub use accept::{Accepted, Acceptor, Policy};
 pub use cause::{Cause, OWN_EXPIRED};
 pub use connect::{ConnectError, Connector, refused_certificate};
 pub use files::{Error, Expiry, Files, Owner};
-pub use kvorum_client_tls::{AnyServer, Flaw, provider};
+pub use kvorum_client_tls::{AnyServer, Flaw, PortInfo, PortKind, WrongPort, provider};
 pub use refusals::Refusals;
 pub use secret::ClusterSecret;
 pub use self_signed::SelfSigned;

@@ -62,10 +62,13 @@ impl Connector {
         let name = ServerName::try_from(host)
             .map_err(|error| Failure::Connect(io::Error::new(io::ErrorKind::InvalidInput, error)))?;
         let connecting = Box::pin(TlsConnector::from(Arc::clone(tls)).connect(name, stream));
-        let stream = connecting.await.map_err(|error| match Fault::of_handshake(&error) {
-            Some(fault) => Failure::Tls { fault },
-            None => Failure::Connect(error),
-        })?;
-        Ok(Either::Right(Box::new(stream)))
+        let error = match connecting.await {
+            Ok(stream) => return Ok(Either::Right(Box::new(stream))),
+            Err(error) => error,
+        };
+        let Some(fault) = Fault::of_handshake(&error) else { return Err(Failure::Connect(error)) };
+        // The advice names the port of the HTTP API, which is of no use to a run over gRPC.
+        let is_grpc = tls.alpn_protocols == [b"h2"];
+        Err(Failure::Tls { fault: if is_grpc { fault } else { fault.or_wrong_port(addr).await } })
     }
 }

@@ -78,7 +78,7 @@ impl Step {
     /// An error as the API words it.
     pub fn error(status: u16, code: &str) -> Self {
         let body = serde_json::json!({ "error": { "code": code, "message": code, "details": {} } });
-        Self::reply(status, body.to_string())
+        Self::reply(status, body.to_string()).with("x-kvorum-error", code)
     }
 
     /// The same answer with another header.

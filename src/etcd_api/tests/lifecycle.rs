@@ -45,7 +45,9 @@ async fn grpc_and_json_share_a_port() {
     assert_eq!(who.json(), json!({"key": "MTI3LjAuMC4x"}), "the caller's address is known to JSON calls too");
     let refusal = fixture.call("POST", "/v3/lock/unlock", "").await;
     assert_eq!((refusal.status, &refusal.json()["code"]), (400, &json!(3)));
-    let unknown = fixture.call("GET", "/v2/keys", "").await;
+    let version_2 = fixture.call("GET", "/v2/keys/a", "").await;
+    assert_eq!((version_2.status, version_2.body.as_str()), (404, "404 page not found\n"));
+    let unknown = fixture.call("GET", "/v3/keys", "").await;
     assert_eq!(
         (unknown.status, unknown.body.as_str()),
         (404, r#"{"error":"Not Found","message":"Not Found","code":5}"#)

@@ -34,8 +34,8 @@ fn the_console_comes_with_strict_rules_and_once() {
     let script = t.call("GET", "/console/app.js", "");
     assert_eq!(script.header("content-type"), Some("text/javascript; charset=utf-8"));
     assert_ne!(script.header("etag"), Some(tag));
-    t.call("GET", "/console/none.js", "").error(404, "not_found");
-    t.call("GET", "/console/../version", "").error(404, "not_found");
+    t.call("GET", "/console/none.js", "").error(404, "unknown_route");
+    t.call("GET", "/console/../version", "").error(404, "unknown_route");
 }
 
 #[test]
@@ -45,11 +45,11 @@ fn browsers_find_the_console_and_programs_no_page() {
         let moved = t.call_with("GET", path, &[BROWSER], "");
         assert_eq!((moved.status, moved.header("location")), (status, Some("/console/")));
     }
-    t.call_with("GET", "/", &[("Accept", "*/*")], "").error(404, "not_found");
+    t.call_with("GET", "/", &[("Accept", "*/*")], "").error(404, "unknown_route");
 
     let t = Setup { console: ConsoleMode::Off, ..Setup::default() }.start();
     for path in ["/", "/console", "/console/", "/console/app.js"] {
-        t.call_with("GET", path, &[BROWSER], "").error(404, "not_found");
+        t.call_with("GET", path, &[BROWSER], "").error(404, "unknown_route");
     }
 }
 

@@ -50,7 +50,7 @@ fn oversized_bodies_are_refused_announced_or_not() {
 }
 
 #[test]
-fn unknown_paths_are_not_found() {
+fn unknown_route_has_its_own_code() {
     let t = Fixture::new();
     for target in [
         "/v1",
@@ -65,8 +65,8 @@ fn unknown_paths_are_not_found() {
         "/v1/members/1/x",
         "/%77rite/x",
     ] {
-        t.call("GET", target, "").error(404, "not_found");
-        t.call("POST", target, "body").error(404, "not_found");
+        t.call("GET", target, "").error(404, "unknown_route");
+        t.call("POST", target, "body").error(404, "unknown_route");
     }
 }
 
@@ -182,7 +182,7 @@ fn a_connection_survives_every_refusal_whose_body_was_read() {
     let mut client = t.client();
     client.call("POST", "/write", &[], b"{").error(400, "invalid_request");
     client.call("PATCH", "/write", &[], b"").error(405, "method_not_allowed");
-    client.call("GET", "/none", &[], b"").error(404, "not_found");
+    client.call("GET", "/none", &[], b"").error(404, "unknown_route");
     client.call("GET", "/v1/kv?x=1", &[], b"").error(400, "invalid_request");
     assert_eq!(client.call("GET", "/health", &[], b"").status, 200);
 }

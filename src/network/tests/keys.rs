@@ -42,6 +42,15 @@ fn a_key_is_created_replaced_read_and_deleted() {
 }
 
 #[test]
+fn head_tells_an_absent_key_from_an_unknown_route() {
+    let t = Fixture::new();
+    for (target, code) in [("/v1/kv/a", "not_found"), ("/v1/kvs/a", "unknown_route")] {
+        let head = t.call("HEAD", target, "");
+        assert_eq!((head.status, head.header("x-kvorum-error")), (404, Some(code)));
+    }
+}
+
+#[test]
 fn head_answers_as_get_without_the_body() {
     let t = Fixture::new();
     t.put(b"k", b"value");
@@ -188,9 +197,9 @@ fn keys_in_paths_are_bytes_and_nothing_is_normalised() {
     t.call("PUT", &format!("/v1/kv/{}", "k".repeat(65)), "v").error(413, "too_large");
     assert_eq!(t.call("PUT", &format!("/v1/kv/{}", "%6b".repeat(64)), "v").status, 201);
     // Only a key's own bytes are decoded; another spelling of the route is none.
-    t.call("PUT", "/v1/%6bv/k", "v").error(404, "not_found");
-    t.call("GET", "//v1/kv/k", "").error(404, "not_found");
-    t.call("GET", "/v1/kvx", "").error(404, "not_found");
+    t.call("PUT", "/v1/%6bv/k", "v").error(404, "unknown_route");
+    t.call("GET", "//v1/kv/k", "").error(404, "unknown_route");
+    t.call("GET", "/v1/kvx", "").error(404, "unknown_route");
 }
 
 #[test]

@@ -238,7 +238,7 @@ fn peers_routes_are_served_beside_the_api_or_alone() {
         assert_eq!(client.call("GET", "/health", &[], b"").status, 200);
     }
     assert_eq!(Client::connect(both.addr()).call("GET", "/v1/kv", &[], b"").status, 200);
-    Client::connect(alone.addr()).call("GET", "/v1/kv", &[], b"").error(404, "not_found");
+    Client::connect(alone.addr()).call("GET", "/v1/kv", &[], b"").error(404, "unknown_route");
     Client::connect(alone.addr()).call("POST", "/health", &[], b"").error(405, "method_not_allowed");
     for server in [both, alone] {
         block_on(server.stop(true)).unwrap();

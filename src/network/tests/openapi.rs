@@ -110,6 +110,6 @@ fn the_page_is_served_with_its_files() {
     assert_eq!(page.header("x-frame-options"), Some("DENY"));
     let script = t.call("GET", "/docs/swagger-initializer.js", "");
     assert!(script.text().contains("/openapi.json"));
-    t.call("GET", "/docs/none.js", "").error(404, "not_found");
-    t.call("GET", "/docs/../version", "").error(404, "not_found");
+    t.call("GET", "/docs/none.js", "").error(404, "unknown_route");
+    t.call("GET", "/docs/../version", "").error(404, "unknown_route");
 }

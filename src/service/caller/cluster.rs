@@ -109,12 +109,15 @@ impl Caller {
     /// has not moved yet, or `None` if it has; the move goes on until the member runs there.
     ///
     /// # Errors
-    /// When it is no member, the address is another member's, or another member is moving.
+    /// When it is no member, the address is another member's or not a peer port, or another member is moving.
     pub async fn move_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
         let _place = self.may_change_members().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
         let (members, wanted) = (&self.service.members, MemberMove { id, addr });
         if let Some(change) = members.plan_move(&wanted)? {
+            if matches!(change, MemberChange::Move { next: Some(_), .. }) {
+                members.reject_wrong_port(&wanted.addr).await?;
+            }
             self.write_card(change).await?;
             tracing::info!(node = id, addr = wanted.addr, "a member is to be called at this address");
         }

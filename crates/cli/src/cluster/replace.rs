@@ -38,7 +38,7 @@ const ELECTION: Duration = Duration::from_secs(10);
 pub struct ReplaceArgs {
     /// The id of the dead member
     dead: u64,
-    /// The address at which the other nodes reach the new one, which runs already
+    /// The peer address of the new node, which runs already: port 21002 for one from `kvorum setup`
     #[arg(value_name = "HOST:PORT")]
     addr: String,
     /// The id that the new node must have; it is asked for its id unless given

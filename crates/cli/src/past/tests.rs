@@ -403,6 +403,7 @@ async fn a_key_whose_lease_has_ended_is_left_alone_and_named_before_anything_is_
                     404,
                     r#"{"error":{"code":"lease_not_found","message":"m","details":{"lease":7}}}"#,
                 )
+                .with("x-kvorum-error", "lease_not_found")
             } else {
                 cluster(request, "")
             }

@@ -54,6 +54,19 @@ async fn an_absent_key_is_none() {
 }
 
 #[tokio::test]
+async fn unknown_route_or_foreign_404_is_not_an_absent_key() {
+    for (step, code) in [
+        (Step::error(404, "unknown_route"), "unknown_route"),
+        (Step::reply(404, r#"{"error":{"code":"not_found","message":"no such upstream"}}"#), "protocol"),
+        (Step::reply(404, "404 page not found"), "protocol"),
+        (Step::reply(404, "").with("x-kvorum-port", "metrics; client=21001"), "wrong_port"),
+    ] {
+        let node = Scripted::steps([step]).await;
+        assert_eq!(client(&node).get("k").await.unwrap_err().code(), code);
+    }
+}
+
+#[tokio::test]
 async fn delete_tells_how_many_keys_went() {
     let node = Scripted::steps([Step::reply(200, r#"{"revision":8,"deleted":0}"#)]).await;
     let options =
