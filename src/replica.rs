@@ -317,6 +317,9 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
         // A larger batch would keep more than was asked for.
         purge_batch_size: config.raft.log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
         enable_pre_vote: Some(true),
+        // Every conflict passes `openraft_network/followers.rs` first, which reports a follower that has lost
+        // entries and keeps it from voting. Openraft then only has to refill it.
+        allow_log_reversion: Some(true),
         // A restarted leader that resumed its term could give a log id that it
         // lost with an unsynced tail to another entry.
         enable_leader_restore: Some(Mutant::LeaderRestore.is_awake()),

@@ -66,6 +66,7 @@ add('way.', {
   more: ['If that does not help', '如果仍未解决'],
   majority: ['Start the other nodes with their data folders, and nothing is lost.', '请用原数据目录启动其余节点，数据不会丢失。'],
   told: ['Node {id} reports: {reason}', '节点 {id} 报告：{reason}'],
+  cannotVote: ['Node {id} may not vote yet: {reason}', '节点 {id} 暂时不能投票：{reason}'],
   down: ['Node {id} at {addr} is not responding. Start it.', '节点 {id}（{addr}）无响应，请启动它。'],
   lag: ['Node {id} is {lag} entries behind. If that lasts, check its disk and network.', '节点 {id} 落后 {lag} 个条目。若持续，请检查磁盘和网络。'],
   NOSPACE: ['Node {id} is out of space. Delete keys, then compact up to the revision that this prints.', '节点 {id} 空间不足。请删除键，再压缩到该命令输出的修订号。'],
@@ -105,11 +106,12 @@ kvorum backup create before.backup --consistency local --endpoints ${new URL(ori
     else tell('down', alarm, { id }, STATUS, 'kvorum alarm disarm corrupt');
   }
 
-  for (const { id, addr, leader: leads, lag, status } of members) {
+  for (const { id, addr, role, leader: leads, lag, status } of members) {
     const [, host, port] = /(.*)(:.*)/.exec(addr);
     if (status) {
       const { damage, ready, certificate_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
       if (damage) tell('bad', 'told', { id, reason: damage }, STATUS);
+      else if (role === 'voter' && status.cannot_vote) tell('warn', 'cannotVote', { id, reason: status.cannot_vote }, STATUS);
       else if (leader !== null && !ready) tell('warn', 'told', { id, reason: status.not_ready_reason }, STATUS);
       else if (!leads && lag > Math.max(1_000, 5 * rate)) tell('warn', 'lag', { id, lag: count(lag) }, 'kvorum member list');
       if (days < 14) {

@@ -81,7 +81,8 @@ impl Consensus {
         if let Some(reason) = self.node.soundness.trouble().or_else(|| self.why_no_cluster()) {
             return Err(Error::unavailable(reason));
         }
-        if let Some(reason) = self.readiness.now().await.trouble(self.node.id()) {
+        let trouble = self.readiness.now().await.trouble(self.node.id());
+        if let Some(reason) = trouble.or_else(|| self.node.why_cannot_vote()) {
             return Err(Error::unavailable(reason));
         }
         if self.node.awaits_root() {
@@ -96,7 +97,8 @@ impl Consensus {
 
     /// Why the node is not ready, as far as it knows without asking anybody.
     pub(crate) fn trouble(&self) -> Option<String> {
-        self.node.soundness.trouble().or_else(|| self.why_no_cluster()).or_else(|| self.readiness.trouble())
+        let known = self.node.soundness.trouble().or_else(|| self.why_no_cluster());
+        known.or_else(|| self.readiness.trouble()).or_else(|| self.node.why_cannot_vote())
     }
 
     /// Whether the cluster has removed this node from its members, as far as the node knows.

@@ -160,6 +160,14 @@ impl LocalNode {
         has_everything && !self.soundness.is_damaged()
     }
 
+    /// Returns why this node may not vote, if it may not.
+    pub(crate) fn why_cannot_vote(&self) -> Option<String> {
+        if self.data.belonging().is_none() {
+            return Some("no leader has admitted this node to a cluster yet".to_owned());
+        }
+        self.suffrage.may_vote().err().map(|refusal| refusal.to_string())
+    }
+
     /// How long a request may take, unless its caller waits less.
     pub(crate) fn patience(&self) -> Duration {
         self.config.limits.request_timeout

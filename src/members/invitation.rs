@@ -84,6 +84,7 @@ impl Members {
             ForwardError::NotLeader { .. } | ForwardError::NotMember => not_leader(),
             ForwardError::Unavailable(reason) | ForwardError::Unknown(reason) => Error::unavailable(reason),
         })?;
+        self.node.transport.contacts().followers.note_empty(known.node_id);
         let vote = self.node.raft.metrics().borrow_watched().vote;
         let leads = vote.is_committed() && vote.leader_id().node_id == self.node.id();
         // The log as it is after that: all that the node once confirmed to this leader is in it.
@@ -91,11 +92,6 @@ impl Members {
         else {
             return Err(not_leader());
         };
-        // Openraft believes that a member still has what it confirmed, and would send it the
-        // same entries again and again. Before the node answers anything of the kind.
-        let reverting = self.node.raft.trigger().allow_next_revert(&known.node_id, true).await;
-        // One that is no member yet has confirmed nothing.
-        let _ = reverting.map_err(|fatal| self.node.internal(fatal))?;
         let log_end = LogPosition { term: vote.leader_id().term, index: last.index };
         self.invite(known, addr, belonging.cluster_id, Some(log_end)).await
     }

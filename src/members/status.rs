@@ -44,6 +44,9 @@ pub struct Status {
     pub ready: bool,
     /// Why it would not.
     pub not_ready_reason: Option<String>,
+    /// Why it may not vote, as while it is being refilled; absent if it may, or could once promoted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cannot_vote: Option<String>,
     /// Index of the last entry in its log.
     pub last_log_index: Option<u64>,
     /// Index of the last entry that it knows to be committed.

@@ -30,10 +30,11 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
+use super::followers::Tracker;
 use super::traffic::Exchange;
 use super::transport::{AnswerBody, CallError, PeerBody, Purpose, Transport};
 use super::wire::{Encoding, FrameDecoder, encode_frame};
-use crate::{LogId, NodeId, TypeConfig};
+use crate::{NodeId, TypeConfig};
 
 /// How long a peer may leave appends unanswered. Well above a slow disk's
 /// hiccup, since giving up means sending again.
@@ -43,11 +44,6 @@ pub const STALL: Duration = Duration::from_secs(2);
 const HELD_ANSWER: Duration = Duration::from_millis(50);
 /// Most bytes of such answers that wait (I10).
 const MAX_HELD_BYTES: usize = 4 << 10;
-
-/// How often a peer may refuse the same position in a row before that is no coincidence.
-const MAX_EQUAL_CONFLICTS: u32 = 3;
-/// Pause between two tries from then on.
-const CONFLICT_PAUSE: Duration = Duration::from_secs(1);
 
 type Requests = stream::BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -64,7 +60,6 @@ pub async fn open<S>(
     transport: Transport,
     target: NodeId,
     addr: String,
-    conflicts: Conflicts,
     mut requests: S,
 ) -> Result<stream::BoxStream<'static, AppendResult>, RPCError<TypeConfig>>
 where
@@ -73,6 +68,8 @@ where
     let Some(first) = requests.next().await else {
         return Ok(stream::empty().boxed());
     };
+    let tracker = transport.contacts().followers.track(target, first.vote);
+    let sending = tracker.clone();
     let encoding = transport.encoding();
     let sent = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&sent);
@@ -89,6 +86,7 @@ where
     });
     let frames = stream::iter([first]).chain(requests).map(move |request| {
         counter.fetch_add(1, Ordering::Relaxed);
+        sending.note_sent(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id));
         let frame = encode_frame(&request, encoding);
         account.sent(frame.len());
         Ok::<_, io::Error>(Frame::data(frame))
@@ -107,7 +105,7 @@ where
         exchange,
         transport,
         target,
-        conflicts,
+        tracker,
         ended: false,
         _end: end,
     };
@@ -176,28 +174,6 @@ impl Drop for End {
     }
 }
 
-/// The position at which a peer's log differed last, and how often in a row; clones share it.
-///
-/// Looking for where the logs part, the leader tries another position after each conflict.
-/// A position that is refused again and again is one that the peer had confirmed: Openraft
-/// believes that it still has it, and would send what follows without any pause.
-#[derive(Debug, Clone, Default)]
-pub struct Conflicts(Arc<Mutex<(Option<LogId>, u32)>>);
-
-impl Conflicts {
-    /// True if the peer has lost what it once confirmed.
-    fn are_endless(&self, answer: &StreamAppendResult<TypeConfig>) -> bool {
-        let mut last = self.0.lock();
-        let (position, count) = &mut *last;
-        match answer {
-            Err(StreamAppendError::Conflict(at)) if *position == Some(*at) => *count += 1,
-            Err(StreamAppendError::Conflict(at)) => (*position, *count) = (Some(*at), 1),
-            Ok(_) | Err(StreamAppendError::HigherVote(_)) => (*position, *count) = (None, 0),
-        }
-        *count > MAX_EQUAL_CONFLICTS
-    }
-}
-
 struct Answers {
     body: BodyStream<AnswerBody>,
     decoder: FrameDecoder,
@@ -206,7 +182,7 @@ struct Answers {
     exchange: Arc<Exchange>,
     transport: Transport,
     target: NodeId,
-    conflicts: Conflicts,
+    tracker: Tracker,
     ended: bool,
     _end: End,
 }
@@ -228,12 +204,14 @@ impl Answers {
                 }
                 Ok(Some(answer)) => {
                     self.received += 1;
-                    if self.conflicts.are_endless(&answer) {
-                        tracing::error!(
-                            node = self.target,
-                            "a follower has lost log entries that it had confirmed, so its disk does not keep what is synced; stop it, delete its data folder and start it again"
-                        );
-                        tokio::time::sleep(CONFLICT_PAUSE).await;
+                    match answer {
+                        Ok(matched) => self.tracker.note_acknowledged(matched),
+                        Err(StreamAppendError::Conflict(at)) => {
+                            if let Err(stale) = self.tracker.note_conflict(at) {
+                                return Some(self.fail(RPCError::Network(NetworkError::new(&stale))));
+                            }
+                        }
+                        Err(StreamAppendError::HigherVote(_)) => {}
                     }
                     return Some((Ok(answer), self));
                 }
@@ -303,9 +281,9 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::Vote;
     use crate::store::data_dir::DataDir;
     use crate::store::log_codec::LeaderId;
+    use crate::{LogId, Vote};
 
     fn transport() -> Transport {
         let dir = tempfile::tempdir().unwrap();
@@ -335,7 +313,7 @@ mod tests {
         let (asked, more) = tokio::sync::mpsc::channel(1);
         let more = stream::unfold(more, async |mut more| Some((more.recv().await?, more)));
         let requests = stream::iter([request()]).chain(more).boxed();
-        let mut answers = open(transport(), 2, addr, Conflicts::default(), requests).await.unwrap();
+        let mut answers = open(transport(), 2, addr, requests).await.unwrap();
         assert!(answers.next().await.is_none());
         drop(answers);
         assert!(asked.is_closed(), "the next exchange could lose what this one takes");
@@ -362,7 +340,7 @@ mod tests {
         let transport = transport();
         transport.give_up_behind(100);
         let requests = stream::iter([request()]).chain(stream::pending()).boxed();
-        let mut answers = open(transport, 2, addr, Conflicts::default(), requests).await.unwrap();
+        let mut answers = open(transport, 2, addr, requests).await.unwrap();
         answers.next().await.unwrap()
     }
 
@@ -390,22 +368,5 @@ mod tests {
                 assert_eq!(pieces.recv().await.as_ref(), Some(expected));
             }
         }
-    }
-
-    #[test]
-    fn only_the_same_conflict_again_and_again_is_endless() {
-        let at = |index| LogId::new(LeaderId::new(1, 1), index);
-        let conflict = |index| Err(StreamAppendError::Conflict(at(index)));
-        let conflicts = Conflicts::default();
-        for index in (0..20).rev() {
-            assert!(!conflicts.are_endless(&conflict(index)), "it looks for where the logs part");
-        }
-        for _ in 1..MAX_EQUAL_CONFLICTS {
-            assert!(!conflicts.are_endless(&conflict(0)));
-        }
-        assert!(conflicts.are_endless(&conflict(0)));
-        assert!(conflicts.clone().are_endless(&conflict(0)), "nor does another exchange help");
-        assert!(!conflicts.are_endless(&Ok(Some(at(0)))));
-        assert!(!conflicts.are_endless(&conflict(0)));
     }
 }

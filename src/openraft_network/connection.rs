@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -15,16 +16,17 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::append_stream::{self, Conflicts, STALL, to_rpc_error};
+use super::append_stream::{self, STALL, to_rpc_error};
 use super::snapshot_sender::{self, Pace};
 use super::transport::{CallError, Purpose, Transport};
 use super::wire::Message;
 use crate::store::snapshot::SnapshotDir;
 use crate::tasks;
-use crate::{NodeId, TypeConfig, Vote};
+use crate::{LogId, NodeId, TypeConfig, Vote};
 
 /// First and longest pause before an unreachable peer is tried again.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -50,7 +52,8 @@ pub struct Peer {
     pace: Pace,
     /// The snapshot whose transfer failed last, and how often it did.
     failed: (String, u32),
-    conflicts: Conflicts,
+    /// The entry at which a heartbeat conflicted, until Openraft has been told.
+    unreported_conflict: Arc<Mutex<Option<LogId>>>,
     /// Counts the heartbeats that the peer has taken.
     taken: watch::Sender<u64>,
     /// The time after which the next heartbeat is late.
@@ -65,7 +68,6 @@ impl Peer {
         append_purpose: Purpose,
         pace: Pace,
     ) -> Self {
-        let (conflicts, taken) = (Conflicts::default(), watch::Sender::new(0));
         Self {
             transport,
             target,
@@ -73,8 +75,8 @@ impl Peer {
             append_purpose,
             pace,
             failed: Default::default(),
-            conflicts,
-            taken,
+            unreported_conflict: Arc::default(),
+            taken: watch::Sender::new(0),
             late_at: None,
         }
     }
@@ -103,6 +105,33 @@ impl Peer {
         };
         A::decode(encoding, answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
+
+    /// Sends one append and records its response, also if Openraft no longer waits for it.
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut tracker = self.transport.contacts().followers.track(self.target, rpc.vote);
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        tracker.note_sent(last);
+        let response =
+            self.call(self.append_purpose, RPCTypes::AppendEntries, "/append", &rpc, STALL).await?;
+        let matched = match (&response, rpc.prev_log_id) {
+            (AppendEntriesResponse::Success, _) => last,
+            (AppendEntriesResponse::PartialSuccess(matched), _) => *matched,
+            (AppendEntriesResponse::Conflict, Some(at)) => {
+                tracker.note_conflict(at).map_err(|stale| RPCError::Network(NetworkError::new(&stale)))?;
+                *self.unreported_conflict.lock() = Some(at);
+                return Ok(response);
+            }
+            (AppendEntriesResponse::Conflict, None) | (AppendEntriesResponse::HigherVote(_), _) => {
+                return Ok(response);
+            }
+        };
+        tracker.note_acknowledged(matched);
+        self.taken.send_modify(|taken| *taken += 1);
+        Ok(response)
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for Peer {
@@ -120,6 +149,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 self.transport.exchange(self.target).late_heartbeats.increment();
             }
         }
+        // On a slow link every conflict comes too late, and an idle leader would never start the refill.
+        if self.unreported_conflict.lock().take().is_some_and(|at| Some(at) == rpc.prev_log_id) {
+            return Ok(AppendEntriesResponse::Conflict);
+        }
         // Openraft gives a heartbeat up when the next one is due. A call that is given up
         // takes its connection with it, and on a long way the next one would come no
         // further than to make another. So it goes on by itself, and a late answer counts
@@ -128,18 +161,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // rests on the time that Openraft takes from it: see `consensus/leadership.rs`.
         let (peer, mut earlier) = (self.clone(), self.taken.subscribe());
         let is_heartbeat = rpc.entries.is_empty();
-        let call = tasks::spawn(async move {
-            let answer: Result<AppendEntriesResponse<TypeConfig>, _> =
-                peer.call(peer.append_purpose, RPCTypes::AppendEntries, "/append", &rpc, STALL).await;
-            if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)))
-            {
-                peer.taken.send_modify(|taken| *taken += 1);
-            }
-            answer
-        });
+        let call = tasks::spawn(async move { peer.append(rpc).await });
         tokio::select! {
             biased;
             answer = call => {
+                if matches!(answer, Ok(Ok(AppendEntriesResponse::Conflict))) {
+                    *self.unreported_conflict.lock() = None;
+                }
                 answer.unwrap_or_else(|error| Err(RPCError::Network(NetworkError::new(&error))))
             }
             // The sender lives as long as this peer.
@@ -166,8 +194,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.append_purpose == Purpose::Heartbeat {
             return stream_append_sequential(self, input, option);
         }
-        let (addr, conflicts) = (self.addr(), self.conflicts.clone());
-        let opening = append_stream::open(self.transport.clone(), self.target, addr, conflicts, input);
+        let opening = append_stream::open(self.transport.clone(), self.target, self.addr(), input);
         Box::pin(async move { opening.await.map(|answers| answers as BoxStream<'s, _>) })
     }
 
@@ -197,12 +224,19 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let (id, begun) = (snapshot.snapshot.id(), Instant::now());
         let mut cancel = pin!(cancel);
         let (transport, target, addr, pace) = (&self.transport, self.target, self.addr(), self.pace);
+        let (mut tracker, last) =
+            (transport.contacts().followers.track(target, vote), snapshot.meta.last_log_id);
+        tracker.note_sent(last);
         let sending = snapshot_sender::send(transport, target, &addr, vote, snapshot, pace, cancel.as_mut());
         let error = match sending.await {
             Err(error)
                 if !matches!(error, StreamingError::Closed(_)) && transport.contacts().reaches(target) =>
             {
                 error
+            }
+            Ok(response) if response.vote == vote => {
+                tracker.note_acknowledged(last);
+                return Ok(response);
             }
             // A peer that is not there is looked for all the time.
             other => return other,
@@ -235,8 +269,6 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::followers::Followers;
 use super::inbound::Refusal;
 use super::transport::ANY_NODE;
 use crate::NodeId;
@@ -26,6 +27,8 @@ pub struct Contacts {
     doubted: Mutex<Option<Instant>>,
     /// Peers that have left the cluster and gone on as another one, each with its words.
     departed: Mutex<BTreeMap<NodeId, String>>,
+    /// What followers have acknowledged, and which of them have lost it.
+    pub followers: Followers,
 }
 
 impl Contacts {

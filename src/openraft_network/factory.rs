@@ -33,6 +33,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> Peer {
+        // Openraft asks for this client exactly when it starts to track a follower's progress.
+        self.transport.contacts().followers.forget(target);
         self.peer(target, node, Purpose::Heartbeat)
     }
 

@@ -59,7 +59,7 @@ pub enum Refusal {
     )]
     NoCluster,
     /// The node may have forgotten what it confirmed, and so does not vote.
-    #[error("this node joined with an empty data folder and votes once its log has reached {end}")]
+    #[error("this node is being refilled, and votes once its log has reached {end}")]
     CatchingUp {
         /// The position that it has to reach.
         end: LogPosition,
@@ -160,6 +160,8 @@ pub struct Headers<'a> {
     pub from: Option<&'a str>,
     /// `x-kvorum-to`.
     pub to: Option<&'a str>,
+    /// `x-kvorum-refill`.
+    pub refill: Option<&'a str>,
     /// The text after `Authorization: Bearer`.
     pub bearer: Option<&'a str>,
     /// Whether the handshake of its connection has proven the cluster's secret.
@@ -172,6 +174,8 @@ pub struct Sender {
     cluster: Option<ClusterId>,
     /// The node; absent for a person or a tool.
     pub node: Option<NodeId>,
+    /// The position that it says this node must reach before it votes again.
+    refill_to: Option<LogPosition>,
 }
 
 /// The receiving end of all messages from peers; clones share it.
@@ -240,8 +244,12 @@ impl Inbound {
                 other,
             }));
         }
+        let refill_to = headers.refill.and_then(|refill| {
+            let (term, index) = refill.split_once('/')?;
+            Some(LogPosition { term: term.parse().ok()?, index: index.parse().ok()? })
+        });
         // An id that can't be read belongs to no node.
-        Ok(Sender { cluster, node: headers.from.map(|from| from.parse().unwrap_or(0)) })
+        Ok(Sender { cluster, node: headers.from.map(|from| from.parse().unwrap_or(0)), refill_to })
     }
 
     /// Checks only the secret, and whom a greeting means: the rest is between those who get to know each
@@ -301,6 +309,21 @@ impl Inbound {
             .ok_or(Refusal::Unauthorized)
     }
 
+    /// Checks an append before Raft sees it, and stops voting if its sender is refilling this node.
+    fn admit_append(
+        &self,
+        sender: Sender,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(), Refusal> {
+        check_append(request)?;
+        self.inner.suffrage.may_follow(&request.vote)?;
+        // A leader names only positions of its own term.
+        if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
+            self.inner.suffrage.abstain_until(end);
+        }
+        Ok(())
+    }
+
     /// `/append` with one message.
     ///
     /// # Errors
@@ -308,8 +331,7 @@ impl Inbound {
     pub async fn append(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
         self.take_part(sender)?;
         let request = AppendEntriesRequest::decode(encoding, body)?;
-        check_append(&request)?;
-        self.inner.suffrage.may_follow(&request.vote)?;
+        self.admit_append(sender, &request)?;
         Ok(self.inner.raft.append_entries(request).await.map_err(stopped)?.encode(encoding))
     }
 
@@ -319,13 +341,14 @@ impl Inbound {
     /// Any other vote than the sender's is left to Raft, which may have to take that one.
     ///
     /// # Errors
-    /// As [`Self::append`].
+    /// As [`Self::append`], and while this node may not vote: it may have forgotten a later vote.
     pub async fn confirm(&self, sender: Sender, encoding: Encoding, body: Bytes) -> Result<Bytes, Refusal> {
         self.take_part(sender)?;
         let request = AppendEntriesRequest::<TypeConfig>::decode(encoding, body.clone())?;
+        self.admit_append(sender, &request)?;
+        self.inner.suffrage.may_vote()?;
         let only_asks = request.prev_log_id.is_none() && request.entries.is_empty();
         if only_asks && request.vote.is_committed() && self.inner.log.vote() == Some(request.vote) {
-            self.inner.suffrage.may_follow(&request.vote)?;
             return Ok(AppendEntriesResponse::<TypeConfig>::Success.encode(encoding));
         }
         self.append(sender, encoding, body).await
@@ -350,7 +373,8 @@ impl Inbound {
         let mut closed = self.inner.closed.subscribe();
         self.inner.runtime.spawn(async move {
             let mut decoder = FrameDecoder::new(encoding);
-            let requests = poll_fn(move |context| this.next_request(&mut decoder, &mut pieces, context));
+            let requests =
+                poll_fn(move |context| this.next_request(sender, &mut decoder, &mut pieces, context));
             let results = raft.stream_append(requests);
             // Without an answer the leader sees the exchange end and starts anew.
             let results = tokio_stream::StreamExt::map_while(results, Result::ok);
@@ -477,12 +501,13 @@ impl Inbound {
     /// The next append of a stream, once all of its pieces are here.
     fn next_request(
         &self,
+        sender: Sender,
         decoder: &mut FrameDecoder,
         pieces: &mut mpsc::Receiver<Bytes>,
         context: &mut Context<'_>,
     ) -> Poll<Option<AppendEntriesRequest<TypeConfig>>> {
         loop {
-            match self.decode_append(decoder) {
+            match self.decode_append(sender, decoder) {
                 Ok(Some(request)) => return Poll::Ready(Some(request)),
                 Ok(None) => {}
                 Err(error) => {
@@ -499,12 +524,12 @@ impl Inbound {
 
     fn decode_append(
         &self,
+        sender: Sender,
         decoder: &mut FrameDecoder,
     ) -> Result<Option<AppendEntriesRequest<TypeConfig>>, Refusal> {
         let request: Option<AppendEntriesRequest<TypeConfig>> = decoder.next_frame()?;
         if let Some(request) = &request {
-            check_append(request)?;
-            self.inner.suffrage.may_follow(&request.vote)?;
+            self.admit_append(sender, request)?;
         }
         Ok(request)
     }

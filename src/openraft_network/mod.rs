@@ -16,6 +16,7 @@ pub mod carrier;
 pub mod connection;
 pub mod contacts;
 pub mod factory;
+pub mod followers;
 pub mod forward;
 pub mod inbound;
 pub mod members_key;

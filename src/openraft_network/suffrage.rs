@@ -17,6 +17,9 @@
 //! lost its log too, and the node leaves its cluster before it makes a new one. If state or snapshots are
 //! left, the node does not start: the log may be on a disk that is not mounted.
 //!
+//! A node that was rolled back to an older copy of its directory is in the same state from the moment at which
+//! the leader notices (`followers.rs`) and names a position.
+//!
 //! One gap is left: a candidate that was given this node's vote before the loss, stood still until the node
 //! had caught up, and only then wins the others. That takes a pause of its process that outlasts all this.
 
@@ -145,11 +148,27 @@ impl Suffrage {
         Ok(self.inner.data.join(cluster, end)?)
     }
 
+    /// Stops voting until the log has reached `end`, which the leader names to a follower that has lost
+    /// acknowledged entries. Does nothing if the log is there, or the node knows already.
+    pub(super) fn abstain_until(&self, end: LogPosition) {
+        if reaches(self.inner.durable_log.borrow().as_ref(), end) || self.missing() >= Some(end) {
+            return;
+        }
+        if let Err(error) = self.inner.data.require_catch_up(end) {
+            tracing::warn!(%error, "can't record that this node must not vote; a restart would forget it");
+        }
+        tracing::error!(
+            %end,
+            "this node has lost log entries that it had acknowledged; check whether it was rolled back, or its disk ignores fsync"
+        );
+        self.catch_up();
+    }
+
     /// Keeps the node from standing until its log has reached what it is to reach.
     fn catch_up(&self) {
         let Some(end) = self.missing() else { return };
-        (self.inner.stand)(false);
-        tracing::warn!(%end, "this node joined with an empty data folder; it votes once its log has reached the end that the leader's had then");
+        self.tell_raft();
+        tracing::warn!(%end, "this node does not vote until its log has caught up with the leader's");
         let this = self.clone();
         self.inner.runtime.spawn(async move {
             let mut durable_log = this.inner.durable_log.clone();
@@ -159,8 +178,10 @@ impl Suffrage {
             }
             // Also if it can't be noted below: the log itself says so.
             this.tell_raft();
-            tracing::info!("this node has caught up and votes from now on");
-            if let Err(error) = this.inner.data.has_caught_up() {
+            if this.may_vote().is_ok() {
+                tracing::info!("this node has caught up and votes from now on");
+            }
+            if let Err(error) = this.inner.data.has_caught_up(end) {
                 tracing::warn!(%error, "can't record that this node has caught up; the next start looks again");
             }
         });
@@ -327,6 +348,31 @@ mod tests {
         life.end().await;
         // For good, even if a crash should take a part of the log that was never confirmed.
         assert!(Life::begin(dir.path(), Some(last(5, 1_999))).votes());
+    }
+
+    #[tokio::test]
+    async fn rolled_back_voter_abstains_across_restart_until_refilled() {
+        let dir = tempfile::tempdir().unwrap();
+        let position = |index| LogPosition { term: 5, index };
+        let life = Life::begin(dir.path(), Some(last(5, 900)));
+        life.join(None);
+        life.suffrage.abstain_until(position(900));
+        assert!(life.votes(), "its log has that entry");
+        life.suffrage.abstain_until(position(2_000));
+        assert!(!life.votes());
+        // A second loss moves the position, and reaching the first one must not clear it.
+        life.suffrage.abstain_until(position(3_000));
+        life.log.send_replace(Some(last(5, 2_000)));
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        assert!(!life.votes());
+        life.end().await;
+
+        let life = Life::begin(dir.path(), Some(last(5, 2_000)));
+        assert!(!life.votes());
+        life.log.send_replace(Some(last(5, 3_000)));
+        assert!(life.votes());
     }
 
     #[tokio::test]

@@ -24,7 +24,8 @@ use super::contacts::Contacts;
 use super::members_key;
 use super::traffic::{Exchange, PeerFigures, Traffic};
 use super::wire::{
-    Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_TO, JSON, MAX_FRAME_BYTES,
+    Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO, JSON,
+    MAX_FRAME_BYTES,
 };
 use crate::NodeId;
 use crate::command::PASS_LEVEL;
@@ -383,6 +384,11 @@ impl Transport {
         }
         if purpose == Purpose::Confirmation && path == "/append" {
             request = request.header(HEADER_CONFIRM, "1");
+        }
+        if path == "/append"
+            && let Some(end) = inner.contacts.followers.refill_to(target)
+        {
+            request = request.header(HEADER_REFILL, format!("{}/{}", end.term, end.index));
         }
         // The node that is greeted is not known yet, and is shown no key.
         if path != GREETING

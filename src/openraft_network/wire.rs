@@ -48,6 +48,9 @@ pub const HEADER_TO: &str = "x-kvorum-to";
 pub const HEADER_ADDR: &str = "x-kvorum-addr";
 /// Header of an append that only asks whether the receiver still follows the sender.
 pub const HEADER_CONFIRM: &str = "x-kvorum-confirm";
+/// Header of appends to a follower that has lost acknowledged entries: `TERM/INDEX` of the position that its log
+/// must reach before it votes again.
+pub const HEADER_REFILL: &str = "x-kvorum-refill";
 
 /// How messages to peers are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

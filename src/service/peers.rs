@@ -25,8 +25,8 @@ use crate::openraft_network::inbound::{Headers, Refusal, Sender};
 use crate::openraft_network::traffic::Exchange;
 use crate::openraft_network::transport::{GREETING, JOIN};
 use crate::openraft_network::wire::{
-    BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_TO, JSON,
-    JSON_STREAM, MAX_FRAME_BYTES,
+    BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO,
+    JSON, JSON_STREAM, MAX_FRAME_BYTES,
 };
 
 /// The paths that peers call.
@@ -186,6 +186,7 @@ fn headers(call: &impl PeerCall) -> Result<Headers<'_>, Refusal> {
         cluster: call.header(HEADER_CLUSTER),
         from: call.header(HEADER_FROM),
         to: call.header(HEADER_TO),
+        refill: call.header(HEADER_REFILL),
         bearer: call.header("authorization").and_then(|value| value.strip_prefix("Bearer ")),
         knows_secret: call.knows_secret(),
     })

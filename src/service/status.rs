@@ -111,6 +111,7 @@ impl Service {
             leader_id: self.consensus.readiness.leader(),
             ready: not_ready_reason.is_none(),
             not_ready_reason,
+            cannot_vote: self.node.why_cannot_vote(),
             last_log_index: metrics.last_log_index,
             committed_index: index(metrics.local_committed),
             applied_index: index(metrics.last_applied),
@@ -169,8 +170,14 @@ impl Service {
         let moving = self.members.pending_move();
         let members = nodes.iter().zip(statuses).map(|((id, addr), status)| {
             let (last_log_index, matched) = &progress;
-            let matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
+            let mut matched_index = matched.iter().find(|(node, _)| node == id).and_then(|(_, index)| *index);
+            // The leader may not have noticed yet that the member has lost entries.
+            if let Ok(status) = &status {
+                matched_index = matched_index.min(status.last_log_index);
+            }
             let lag = last_log_index.zip(matched_index).map(|(last, matched)| last.saturating_sub(matched));
+            // Operators wait for a lag of 0 before they stop the next node.
+            let lag = lag.filter(|lag| *lag > 0 || !status.as_ref().is_ok_and(|it| it.cannot_vote.is_some()));
             let (status, error) = match status {
                 Ok(status) => (Some(status), None),
                 Err(error) => (None, Some(error)),

@@ -73,6 +73,8 @@ mod replace;
 #[cfg(test)]
 mod restore;
 #[cfg(test)]
+mod rollback;
+#[cfg(test)]
 mod secret;
 #[cfg(test)]
 mod setup;

@@ -67,6 +67,8 @@ struct Node {
     ready: bool,
     not_ready_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    cannot_vote: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     certificate_days: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     damage: Option<String>,
@@ -353,6 +355,7 @@ fn from_status(status: NodeStatus) -> Node {
         version: Some(status.version),
         ready: status.ready,
         not_ready_reason: status.not_ready_reason,
+        cannot_vote: status.cannot_vote,
         certificate_days: status.certificate_days,
         damage: status.damage,
         rebuilt_ms: status.rebuilt_ms,

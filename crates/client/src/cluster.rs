@@ -79,6 +79,8 @@ pub struct NodeStatus {
     pub ready: bool,
     /// Why it would not.
     pub not_ready_reason: Option<String>,
+    /// Why it may not vote, as while it is being refilled; absent if it may, or could once promoted.
+    pub cannot_vote: Option<String>,
     /// The end of its log.
     pub last_log_index: Option<u64>,
     /// Up to where it knows the log to be agreed.

@@ -105,15 +105,29 @@ impl DataDir {
         }
     }
 
-    /// Takes note that the log has everything that the node may once have confirmed.
+    /// Records that the log has lost acknowledged entries and must reach `end` before the node votes again.
+    /// Durable when this returns.
+    ///
+    /// # Errors
+    /// When the file system refuses. The position then holds until the process ends.
+    pub fn require_catch_up(&self, end: LogPosition) -> Result<(), DataDirError> {
+        let mut belonging = self.belonging.lock();
+        let Some(mine) = belonging.as_mut().filter(|mine| mine.catches_up_to < Some(end)) else {
+            return Ok(());
+        };
+        mine.catches_up_to = Some(end);
+        Ok(write_identity(&self.root, &Identity::of(self.node_id, Some(*mine)))?)
+    }
+
+    /// Records that the log has `reached` a position, which ends a catch-up unless that goes further by now.
     /// Durable when this returns.
     ///
     /// # Errors
     /// When the file system refuses.
-    pub fn has_caught_up(&self) -> Result<(), DataDirError> {
+    pub fn has_caught_up(&self, reached: LogPosition) -> Result<(), DataDirError> {
         let mut belonging = self.belonging.lock();
         match *belonging {
-            Some(mine) if mine.catches_up_to.is_some() => {
+            Some(mine) if mine.catches_up_to.is_some_and(|end| end <= reached) => {
                 *self.caught_up_to.lock() = mine.catches_up_to;
                 self.write(&mut belonging, Belonging { catches_up_to: None, ..mine })
             }
@@ -198,7 +212,7 @@ mod tests {
         // Joining again changes nothing of it, and having caught up is for good.
         dir.join(ClusterId(0xabc), None).unwrap();
         assert_eq!(dir.belonging(), Some(joined));
-        dir.has_caught_up().unwrap();
+        dir.has_caught_up(dir.refill_target().unwrap()).unwrap();
         drop(dir);
         let dir = DataDir::open(&root, 7).unwrap();
         assert_eq!(dir.belonging(), Some(Belonging { catches_up_to: None, ..joined }));

@@ -114,8 +114,8 @@ pub struct Belonging {
     pub cluster_id: ClusterId,
     /// True if a peer gave the id, rather than this node's own `init`.
     pub adopted: bool,
-    /// The end of the leader's log when the node joined with an empty folder, until its own log has
-    /// got there. Until then the node may lack what it once confirmed.
+    /// The position that the leader named when the node joined with an empty directory or was found to have
+    /// lost entries, until its own log has got there. Until then the node may lack what it once acknowledged.
     pub catches_up_to: Option<LogPosition>,
 }
 

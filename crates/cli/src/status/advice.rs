@@ -73,6 +73,20 @@ fn of_majority(overview: &Overview, cluster: &str, answering: &str) -> Option<Ad
         return Some(Advice::new(style, format!("{ready} {of_all} ready: {outlook}"), ""));
     }
     let running = voters().filter(|node| node.reachable).count();
+    let voting = voters().filter(|node| node.reachable && node.cannot_vote.is_none()).count();
+    if running >= needed && voting < needed {
+        let recover = "kvorum recover --data-dir DIR --data-dir DIR …   # stop all nodes first; this changes nothing yet";
+        let steps = if running < all {
+            format!(
+                "{}\n# only if they are gone for good:\n{recover}",
+                start(overview, "on the other machines")
+            )
+        } else {
+            recover.to_owned()
+        };
+        let words = format!("{running} {of_all} running, but only {voting} may vote and {needed} are needed");
+        return Some(Advice::new(BAD.bold(), words, steps));
+    }
     if running >= needed {
         let steps = format!(
             "kvorum status {cluster}   # again in a few seconds; if it stays so, check the nodes' network"
@@ -116,6 +130,8 @@ kvorum member replace {id} NEW-HOST:{port} {cluster}",
             )
         });
         say(BAD, format!("is unreachable: {error}"), &steps.unwrap_or_default());
+    } else if let (Some(reason), Some(MemberRole::Voter)) = (&node.cannot_vote, node.membership) {
+        say(WARNING, format!("may not vote yet: {reason}"), "");
     } else if let Some(reason) = &node.not_ready_reason {
         if overview.is_behind(node) {
             let steps = format!(

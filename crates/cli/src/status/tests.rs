@@ -53,6 +53,20 @@ async fn nodes_are_rows_with_the_leader_marked_and_the_unreachable_explained() {
 }
 
 #[tokio::test]
+async fn voter_that_may_not_vote_is_named_and_not_counted() {
+    let mut told = members(None);
+    let mut refilled = status(2, "follower");
+    refilled["cannot_vote"] = json!("it is being refilled");
+    told["members"][1] = json!({ "id": 2, "addr": "b:1", "role": "voter", "leader": false, "reachable": true,
+        "matched_index": null, "lag": null, "status": refilled, "error": null });
+    let (_, captured) = run(reply(&told), Step::Close, &["status"]).await;
+    let out = captured.out();
+    assert!(out.contains("node 2 at b:1 may not vote yet: it is being refilled"), "{out}");
+    assert!(out.contains("2 of 2 voters running, but only 1 may vote and 2 are needed"), "{out}");
+    assert!(!out.contains("network"), "{out}");
+}
+
+#[tokio::test]
 async fn json_has_a_stable_shape() {
     let (exit, captured) = run(reply(&members(Some(1))), Step::Close, &["status", "-o", "json"]).await;
     assert_eq!(exit, Exit::Done);

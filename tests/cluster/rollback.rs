@@ -1,0 +1,145 @@
+//! Nodes that start from an older copy of their data directory, as after the rollback of a virtual machine.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvorum::NodeId;
+use kvorum::config::ByteSize;
+use serde_json::json;
+
+use crate::cli::Cli;
+use crate::replace::until_logged;
+use crate::support::cluster::{Builder, TestCluster};
+use crate::support::eventually;
+use crate::support::load::Load;
+use crate::support::node::copy_dir;
+
+const LOSS: &str = "has lost log entries that it had acknowledged";
+
+/// Makes node 1 the leader, and waits until all running nodes have its log.
+pub(crate) async fn lead_by_node_1(cluster: &TestCluster) {
+    cluster.leader().await;
+    cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({ "to": 1 })).await.ok();
+    cluster.settle().await;
+}
+
+/// Copies the data directory of node `id`, which is stopped meanwhile.
+pub(crate) async fn take_copy(cluster: &mut TestCluster, id: NodeId) -> PathBuf {
+    let directory = cluster.nodes[&id].data_dir();
+    let copy = directory.with_extension("old");
+    cluster.node(id).terminate().await;
+    copy_dir(&directory, &copy);
+    cluster.node(id).start().await;
+    copy
+}
+
+/// Kills node `id` and puts `copy` in the place of its data directory.
+fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
+    let directory = cluster.nodes[&id].data_dir();
+    cluster.node(id).kill();
+    fs::remove_dir_all(&directory).unwrap();
+    fs::rename(copy, directory).unwrap();
+}
+
+/// Three voters, of which node 1 leads with timeouts that survive a busy machine.
+async fn steady(builder: Builder) -> TestCluster {
+    let builder = builder.options(|options| {
+        options.election_timeout_min_ms = Some(2_000);
+        options.election_timeout_max_ms = Some(3_000);
+    });
+    let cluster = builder.form(3).await;
+    lead_by_node_1(&cluster).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_leader_refills_rolled_back_follower_also_over_a_slow_link() {
+    let mut cluster = steady(Builder::new().with_links()).await;
+    // Longer than the heartbeat interval, after which Openraft stops waiting for a response.
+    for delay in [Duration::ZERO, Duration::from_millis(150)] {
+        let copy = take_copy(&mut cluster, 3).await;
+        for number in 0..20 {
+            cluster.put(1, "k", &format!("{delay:?} {number}")).await.ok();
+        }
+        let before = cluster.settle().await;
+        roll_back(&mut cluster, 3, copy);
+        cluster.links.delay(1, 3, delay);
+        cluster.node(3).start().await;
+        let after = cluster.settle().await;
+        assert_eq!((after.term, after.last_log_index), (before.term, before.last_log_index));
+        assert_eq!(cluster.get(3, "k", "linearizable").await, Some(format!("{delay:?} 19")));
+        assert_eq!(cluster.status(3).await.cannot_vote, None);
+    }
+    assert_eq!(cluster.nodes[&1].log().matches(LOSS).count(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_refilled() {
+    let slow = Builder::new().options(|options| {
+        options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
+        options.request_timeout_ms = Some(2_000);
+    });
+    let mut cluster = steady(slow).await;
+    let copy = take_copy(&mut cluster, 3).await;
+    // Only nodes 1 and 3 have the write, and the refill takes a slow snapshot.
+    cluster.settle().await;
+    cluster.node(2).kill();
+    let mut large = vec![0; 1_000_000];
+    getrandom::fill(&mut large).unwrap();
+    cluster.http.put(cluster.addr(1), "large", large).await.ok();
+    cluster.put(1, "k", "acknowledged").await.ok();
+    let last = cluster.settle().await.last_log_index;
+    cluster.http.call("POST", cluster.addr(1), "/v1/snapshot", &[], "").await.ok();
+    eventually("the log is purged", async || {
+        let purged = cluster.status(1).await.purged_index;
+        if purged >= last { Ok(()) } else { Err(format!("{purged:?}")) }
+    })
+    .await;
+
+    roll_back(&mut cluster, 3, copy);
+    cluster.node(3).start().await;
+    eventually("node 3 stops voting", async || {
+        let members = cluster.members(3).await.members;
+        assert_ne!(members[2].lag, Some(0));
+        members[2].status.as_ref().and_then(|status| status.cannot_vote.clone()).ok_or("it votes".to_owned())
+    })
+    .await;
+    assert_ne!(cluster.members(1).await.members[2].lag, Some(0));
+    until_logged(&cluster, 1, LOSS).await;
+    let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
+    assert!(matches!(read.status, 503 | 504), "node 3 confirmed a read: {}", read.text());
+
+    // Nodes 2 and 3 would elect a leader without the write, and a restart must not allow it.
+    cluster.node(1).kill();
+    cluster.node(3).kill();
+    for id in [2, 3] {
+        cluster.node(id).start().await;
+    }
+    let vote = json!({ "vote": { "leader_id": { "term": 99, "node_id": 2 }, "committed": false },
+        "last_log_id": null, "leadership_transfer": false });
+    cluster.http.post(cluster.addr(3), "/vote", &vote).await.error(409, "may_not_vote");
+    let status = String::from_utf8(Cli::of(&cluster).output(&["status"], b"").await.stdout).unwrap();
+    assert!(status.contains(&format!("node 3 at {} may not vote yet", cluster.addr(3))), "{status}");
+
+    cluster.node(1).options_mut().snapshot_rate_bytes_per_second = None;
+    cluster.node(1).start().await;
+    cluster.settle().await;
+    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("acknowledged"));
+    assert_eq!(cluster.status(3).await.cannot_vote, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crashed_follower_is_not_reported_as_rolled_back() {
+    let mut cluster = steady(Builder::new().short_log()).await;
+    let load = Load::start(&[cluster.addr(1).to_owned()], 8);
+    // The second outage is long enough to need a snapshot.
+    for missed in [10, 300, 10] {
+        load.progress(50).await;
+        cluster.node(3).kill();
+        load.progress(missed).await;
+        cluster.node(3).start().await;
+    }
+    cluster.assert_has_all(&load.stop().await).await;
+    assert!(cluster.nodes.values().all(|node| !node.log().contains(LOSS)));
+}
