@@ -44,6 +44,11 @@ pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// What a snapshot covers.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 
+/// Returns whether one log can hold both entries: along a log, the leader never decreases.
+pub(crate) fn fit_one_log(one: &LogId, other: &LogId) -> bool {
+    one.cmp(other) == one.index.cmp(&other.index)
+}
+
 /// Runs `look` between two steps of Raft, and answers what it has found.
 ///
 /// # Errors

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use openraft::ServerState;
 
 use super::{Consensus, unanswered};
+use crate::LogId;
 use crate::command::{OpOutcome, Outcome, OutcomeResult, Proposal, Rejection, TxnOutcome};
 use crate::openraft_network::forward::{ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::inbound::Sender;
@@ -32,11 +33,9 @@ impl Consensus {
                 let applied_index = self.node.store.applied_index().load(Ordering::Acquire);
                 ForwardResponse::Write { results, applied_index }
             }
+            ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.confirm_for(sender).await),
             ForwardRequest::ReadIndex => {
-                let confirmed = self.read_index.get_for_peer().await;
-                // Only a leader that was confirmed knows who is a member.
-                let is_stranger = confirmed.is_ok() && self.is_stranger(sender);
-                ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { confirmed })
+                ForwardResponse::ReadIndex(self.confirm_for(sender).await.map(|read| read.index))
             }
             ForwardRequest::Committed => {
                 let committed = self.read_index.committed_lately();
@@ -44,6 +43,13 @@ impl Consensus {
                 ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { committed })
             }
         }
+    }
+
+    /// Confirms a read index for a peer.
+    async fn confirm_for(&self, sender: Sender) -> Result<LogId, ForwardError> {
+        let confirmed = self.read_index.get_for_peer().await?;
+        // Only a leader that was confirmed knows who is a member.
+        if self.is_stranger(sender) { Err(ForwardError::NotMember) } else { Ok(confirmed) }
     }
 
     /// True if a node that calls this one, the leader, is no member. It is sent nothing, and would

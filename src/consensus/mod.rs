@@ -217,6 +217,7 @@ impl Consensus {
         let (mut failure, mut pause) = (None, RETRY_PAUSE);
         loop {
             // Others can serve the client, who would wait here in vain.
+            self.node.refuse_if_diverged()?;
             self.readiness.refuse_if_left_out()?;
             view.borrow_and_update();
             let has_leader = self.view.borrow().leader.is_some();

@@ -1,7 +1,7 @@
 //! Read index: the log index that a linearizable read must have applied.
 //!
 //! The leader takes its commit index, confirms with a majority that it still leads
-//! (`leadership.rs`), and answers with that index. Readers share
+//! (`leadership.rs`), and answers with that index and its own leader id, as one log id. Readers share
 //! confirmations: while one is under way the next readers gather for the next
 //! one. They must not join the one under way, since it may have begun before a
 //! write that they have to see was acknowledged.
@@ -14,6 +14,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::StatusCode;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -29,10 +30,11 @@ use super::view::View;
 use crate::local::LocalNode;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
-use crate::openraft_network::transport::Purpose;
+use crate::openraft_network::transport::{CallError, Purpose};
 use crate::store::RocksLogStore;
+use crate::store::log_codec::LeaderId;
 use crate::tasks::{self, Handle};
-use crate::{NodeId, Raft};
+use crate::{LogId, NodeId, Raft};
 
 /// Pause between looks whether followers have answered.
 const POLL: Duration = Duration::from_millis(5);
@@ -46,7 +48,10 @@ const LATELY: Duration = Duration::from_secs(1);
 /// The same in heartbeats: an idle leader hears nothing between two of them.
 const LATE_HEARTBEATS: u32 = 3;
 
-type Confirmation = Result<u64, ForwardError>;
+/// A read index with the id of the leader that has confirmed it.
+type Confirmation = Result<LogId, ForwardError>;
+/// A commit index that no quorum has confirmed.
+type Committed = Result<u64, ForwardError>;
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -242,7 +247,7 @@ impl ReadIndex {
         }
         let left = until.saturating_duration_since(Instant::now());
         match self.inner.leadership.confirm(vote, membership.membership(), left).await {
-            Ok(()) => Ok(index),
+            Ok(()) => Ok(LogId::new(vote.leader_id, index)),
             Err(Unconfirmed::Deposed) => Err(ForwardError::NotLeader { leader: None }),
             Err(Unconfirmed::TooFew { confirmed }) => Err(too_few(transport.node_id(), confirmed)),
         }
@@ -252,7 +257,7 @@ impl ReadIndex {
     ///
     /// Openraft answers if a majority has followed not long ago, and waits for it
     /// otherwise; that is no proof, but a reason not to ask.
-    async fn committed(&self, until: Instant) -> Confirmation {
+    async fn committed(&self, until: Instant) -> Committed {
         if let Some(index) = self.idle_end() {
             return Ok(index);
         }
@@ -302,7 +307,7 @@ impl ReadIndex {
     /// The index of what is committed, if this node leads and a majority has followed it lately. It
     /// costs no message, and a leader that has just been deposed may say so too: nothing may be
     /// read by it.
-    pub(super) fn committed_lately(&self) -> Confirmation {
+    pub(super) fn committed_lately(&self) -> Committed {
         let me = self.inner.transport.node_id();
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -323,7 +328,7 @@ impl ReadIndex {
     }
 
     /// The same, of a leader that was just elected once its followers have had time to answer.
-    pub(super) async fn committed_lately_or_soon(&self) -> Confirmation {
+    pub(super) async fn committed_lately_or_soon(&self) -> Committed {
         let has_begun = || {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -340,15 +345,25 @@ impl ReadIndex {
     }
 
     /// Asks `leader` the same.
-    pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Confirmation {
-        self.ask_for(&ForwardRequest::Committed, leader, addr).await
+    pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Committed {
+        let committed = self.ask_for(&ForwardRequest::Committed, leader, addr).await?;
+        committed.map(|committed| committed.index).ok_or_else(|| misunderstood(leader))
     }
 
     async fn ask(&self, leader: NodeId, addr: &str) -> Confirmation {
-        self.ask_for(&ForwardRequest::ReadIndex, leader, addr).await
+        if let Some(read) = self.ask_for(&ForwardRequest::ReadLogId, leader, addr).await? {
+            return Ok(read);
+        }
+        self.ask_for(&ForwardRequest::ReadIndex, leader, addr).await?.ok_or_else(|| misunderstood(leader))
     }
 
-    async fn ask_for(&self, request: &ForwardRequest, leader: NodeId, addr: &str) -> Confirmation {
+    /// Sends `request` to `leader`. Returns `None` if that runs an older build, which does not know the request.
+    async fn ask_for(
+        &self,
+        request: &ForwardRequest,
+        leader: NodeId,
+        addr: &str,
+    ) -> Result<Option<LogId>, ForwardError> {
         let body = request.encode();
         let transport = &self.inner.transport;
         let call = transport.call_as(
@@ -363,14 +378,23 @@ impl ReadIndex {
         let Some(answer) = unless_deposed(self.inner.view.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };
+        if let Err(CallError::Refused { status: StatusCode::BAD_REQUEST, .. }) = answer {
+            return Ok(None);
+        }
         let answer = answer.map_err(|error| to_forward_error(&error))?;
         match ForwardResponse::decode(answer) {
-            Ok(ForwardResponse::ReadIndex(index)) => index,
-            Ok(ForwardResponse::Write { .. }) | Err(_) => {
-                Err(ForwardError::Unavailable(format!("node {leader} answered something else")))
+            Ok(ForwardResponse::ReadLogId(read)) => read.map(Some),
+            // No leader is below this one, so only the index counts.
+            Ok(ForwardResponse::ReadIndex(index)) => {
+                index.map(|index| Some(LogId::new(LeaderId { term: 0, node_id: 0 }, index)))
             }
+            Ok(ForwardResponse::Write { .. }) | Err(_) => Err(misunderstood(leader)),
         }
     }
+}
+
+fn misunderstood(leader: NodeId) -> ForwardError {
+    ForwardError::Unavailable(format!("node {leader} answered something else"))
 }
 
 #[derive(Debug, Clone, Copy)]

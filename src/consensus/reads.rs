@@ -1,11 +1,10 @@
 //! Waits until the local state is as recent as a read demands, and tells whether it would be.
 
-use std::sync::atomic::Ordering;
-
 use super::Consensus;
 use super::consistency::Consistency;
 use super::read_index::Reader;
 use super::readiness::{Contact, PATIENCE};
+use crate::LogId;
 use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::mutants::Mutant;
@@ -24,6 +23,7 @@ impl Consensus {
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<(), Error> {
+        self.node.refuse_if_diverged()?;
         match consistency {
             Consistency::Linearizable | Consistency::Lease if Mutant::ReadWithoutIndex.is_awake() => Ok(()),
             Consistency::Local => {
@@ -50,14 +50,21 @@ impl Consensus {
         }
     }
 
-    /// Waits until this node has applied the log entry at `index`.
-    pub(crate) async fn wait_applied(&self, index: u64, deadline: Deadline) -> Result<(), Error> {
-        let applied = self.node.store.applied_index();
-        if applied.load(Ordering::Acquire) >= index {
+    /// Waits until this node has applied the log up to the read index `read`, which names the leader that gave it.
+    ///
+    /// The index alone proves nothing: a state that has come as far under an earlier leader may hold entries that
+    /// this leader's log contradicts. One that ends with an entry of this leader or a later one does not
+    /// (`openraft_network/inbound.rs`).
+    pub(crate) async fn wait_applied(&self, read: LogId, deadline: Deadline) -> Result<(), Error> {
+        let is_applied = || {
+            let applied = self.node.store.applied_log_id();
+            applied.is_some_and(|applied| applied.index >= read.index && applied.leader_id >= read.leader_id)
+        };
+        if is_applied() {
             return Ok(());
         }
         let mut progress = self.node.store.watch_applied();
-        let reached = progress.wait_for(|applied| *applied >= index);
+        let reached = progress.wait_for(|_| is_applied());
         match tokio::time::timeout_at(deadline.at, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.node.state_machine_stopped()),
@@ -78,7 +85,7 @@ impl Consensus {
     /// # Errors
     /// [`Error::Unavailable`] with the reason when it would not.
     pub async fn ready(&self) -> Result<(), Error> {
-        if let Some(reason) = self.node.soundness.trouble().or_else(|| self.why_no_cluster()) {
+        if let Some(reason) = self.local_trouble() {
             return Err(Error::unavailable(reason));
         }
         let trouble = self.readiness.now().await.trouble(self.node.id());
@@ -97,8 +104,12 @@ impl Consensus {
 
     /// Why the node is not ready, as far as it knows without asking anybody.
     pub(crate) fn trouble(&self) -> Option<String> {
-        let known = self.node.soundness.trouble().or_else(|| self.why_no_cluster());
-        known.or_else(|| self.readiness.trouble()).or_else(|| self.node.why_cannot_vote())
+        self.local_trouble().or_else(|| self.readiness.trouble()).or_else(|| self.node.why_cannot_vote())
+    }
+
+    /// Returns why the node is not ready, whoever leads.
+    fn local_trouble(&self) -> Option<String> {
+        self.node.divergence().or_else(|| self.node.soundness.trouble()).or_else(|| self.why_no_cluster())
     }
 
     /// Whether the cluster has removed this node from its members, as far as the node knows.

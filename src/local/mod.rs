@@ -160,6 +160,19 @@ impl LocalNode {
         has_everything && !self.soundness.is_damaged()
     }
 
+    /// Returns how a leader's log has contradicted what this node has committed, if one has.
+    pub(crate) fn divergence(&self) -> Option<String> {
+        self.suffrage.refuse_if_diverged().err().map(|refusal| refusal.to_string())
+    }
+
+    /// Refuses to serve from a history that is not the cluster's.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] with the [divergence](Self::divergence): other nodes serve the request.
+    pub(crate) fn refuse_if_diverged(&self) -> Result<(), Error> {
+        self.divergence().map_or(Ok(()), |reason| Err(Error::unavailable(reason)))
+    }
+
     /// Returns why this node may not vote, if it may not.
     pub(crate) fn why_cannot_vote(&self) -> Option<String> {
         if self.data.belonging().is_none() {

@@ -10,11 +10,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::wire::WIRE_VERSION;
-use crate::NodeId;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
 use crate::command::{Outcome, OutcomeResult, Proposal};
 use crate::edge::inflight::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::error::Error;
+use crate::store::log_codec::read_log_id;
+use crate::{LogId, NodeId};
 
 /// `Content-Type` of forwarded writes and read-index requests.
 pub const FORWARD: &str = "application/vnd.kvorum.forward";
@@ -24,7 +25,9 @@ pub const FORWARD: &str = "application/vnd.kvorum.forward";
 pub enum ForwardRequest {
     /// Propose these, in this order.
     Write(Vec<Proposal>),
-    /// Confirm that you lead and tell the index that a read must wait for.
+    /// Confirm that you lead, and tell your leader id and the index that a read must wait for.
+    ReadLogId,
+    /// The same with the index alone, to and from builds that don't know [`Self::ReadLogId`].
     ReadIndex,
     /// Tell what is committed, if a majority has followed you lately. Asks nobody, and is no
     /// ground for a read.
@@ -63,6 +66,8 @@ pub enum ForwardResponse {
     },
     /// The log index that a linearizable read must have applied.
     ReadIndex(Result<u64, ForwardError>),
+    /// The same with the id of the leader that has confirmed it.
+    ReadLogId(Result<LogId, ForwardError>),
 }
 
 impl ForwardRequest {
@@ -76,6 +81,7 @@ impl ForwardRequest {
             }
             Self::ReadIndex => out.tag(2),
             Self::Committed => out.tag(3),
+            Self::ReadLogId => out.tag(4),
         };
         out.into()
     }
@@ -86,6 +92,7 @@ impl ForwardRequest {
             1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
             2 => Ok(Self::ReadIndex),
             3 => Ok(Self::Committed),
+            4 => Ok(Self::ReadLogId),
             tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
         })
     }
@@ -98,6 +105,7 @@ impl ForwardResponse {
         match self {
             Self::Write { results, applied_index } => out.tag(1).list(results).field(applied_index),
             Self::ReadIndex(result) => out.tag(2).field(result),
+            Self::ReadLogId(result) => out.tag(3).field(result),
         };
         out.into()
     }
@@ -126,6 +134,7 @@ impl ForwardResponse {
                 Ok(Self::Write { results, applied_index: r.u64("applied index")? })
             }
             2 => read_result(r, |r| r.u64("read index")).map(Self::ReadIndex),
+            3 => read_result(r, read_log_id).map(Self::ReadLogId),
             tag => Err(DecodeError::UnknownTag { field: "forwarded answer", tag }),
         })
     }
@@ -436,7 +445,9 @@ mod tests {
         fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
             let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
             prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-            prop_assert_eq!(ForwardRequest::decode(ForwardRequest::ReadIndex.encode()), Ok(ForwardRequest::ReadIndex));
+            for request in [ForwardRequest::ReadIndex, ForwardRequest::ReadLogId] {
+                prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
+            }
         }
 
         #[test]
@@ -446,6 +457,9 @@ mod tests {
                 .map(|result| result.map(|revision| Outcome { revision, result: OutcomeResult::Nothing }))
                 .collect();
             let response = ForwardResponse::Write { results, applied_index };
+            prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
+            let leader = crate::store::log_codec::LeaderId { term: 7, node_id: 2 };
+            let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
             let response = ForwardResponse::ReadIndex(index);
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));

@@ -27,11 +27,11 @@ use super::suffrage::Suffrage;
 use super::traffic::Exchange;
 use super::transport::Transport;
 use super::wire::{Encoding, FrameDecoder, Message, WireError};
-use crate::raft_types::look_at;
+use crate::raft_types::{fit_one_log, look_at};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
 use crate::store::{RocksLogStore, StateMachineStore};
 use crate::tasks::{self, Handle};
-use crate::{NodeId, Raft, TypeConfig, Vote};
+use crate::{LogId, NodeId, Raft, TypeConfig, Vote};
 
 /// Answers that may wait to be sent on one stream.
 const STREAM_WINDOW: usize = 64;
@@ -63,6 +63,18 @@ pub enum Refusal {
     CatchingUp {
         /// The position that it has to reach.
         end: LogPosition,
+    },
+    /// A leader's log contradicts what the node has committed.
+    #[error(
+        "this node has committed {committed}, which the leader's {theirs} contradicts: other nodes were rolled back, \
+         and acknowledged writes may exist only here. Stop this node, move its data directory aside, and start it \
+         with an empty one"
+    )]
+    Diverged {
+        /// The last entry that the node has committed.
+        committed: LogPosition,
+        /// The leader's entry that no log can hold together with it.
+        theirs: LogPosition,
     },
     /// The node's data is damaged, and so it leads no more.
     #[error("this node's data is damaged, and it takes over from no leader")]
@@ -139,6 +151,7 @@ impl Refusal {
             Self::NoCluster => Some(Self::NO_CLUSTER),
             Self::Left { .. } => Some(Self::LEFT),
             Self::CatchingUp { .. } | Self::Damaged => Some("may_not_vote"),
+            Self::Diverged { .. } => Some("diverged_log"),
             Self::Outdated { .. } => Some("outdated_leader"),
             Self::Kept => Some("kept_for_recovery"),
             Self::DamagedSnapshot { .. } => Some(Self::DAMAGED_SNAPSHOT),
@@ -309,6 +322,25 @@ impl Inbound {
             .ok_or(Refusal::Unauthorized)
     }
 
+    /// Checks the `entries` of the leader that has `vote` against what this node has committed.
+    ///
+    /// Openraft assumes that they match up to its commit index, and would append the leader's later entries to
+    /// a different history. No append can get past that index without naming an entry that fails this check.
+    fn check_committed(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
+        let Inner { log, store, suffrage, .. } = &*self.inner;
+        let Some(committed) = log.committed().max(store.applied_log_id()) else { return Ok(()) };
+        let Some(theirs) = entries.into_iter().find(|entry| !fit_one_log(entry, &committed)) else {
+            return Ok(());
+        };
+        // A deposed leader may well have other entries. The vote is read last, as it is saved before the commit.
+        let is_deposed = vote.leader_id < committed.leader_id
+            || log.vote().is_some_and(|mine| vote.leader_id < mine.leader_id);
+        if !is_deposed {
+            suffrage.note_divergence(committed, theirs);
+        }
+        suffrage.refuse_if_diverged()
+    }
+
     /// Checks an append before Raft sees it, and stops voting if its sender is refilling this node.
     fn admit_append(
         &self,
@@ -317,6 +349,8 @@ impl Inbound {
     ) -> Result<(), Refusal> {
         check_append(request)?;
         self.inner.suffrage.may_follow(&request.vote)?;
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        self.check_committed(&request.vote, entries.chain(request.prev_log_id).chain(request.leader_commit))?;
         // A leader names only positions of its own term.
         if let Some(end) = sender.refill_to.filter(|end| end.term == request.vote.leader_id.term) {
             self.inner.suffrage.abstain_until(end);
@@ -360,7 +394,7 @@ impl Inbound {
     /// All of it runs on Raft's own runtime, whichever thread calls.
     ///
     /// # Errors
-    /// When the node belongs to no cluster yet.
+    /// When the node belongs to no cluster yet, or a leader has contradicted what it has committed.
     pub fn append_stream(
         &self,
         sender: Sender,
@@ -368,6 +402,7 @@ impl Inbound {
         mut pieces: mpsc::Receiver<Bytes>,
     ) -> Result<mpsc::Receiver<Bytes>, Refusal> {
         self.take_part(sender)?;
+        self.inner.suffrage.refuse_if_diverged()?;
         let (answers, receiver) = mpsc::channel(STREAM_WINDOW);
         let (this, raft, transport) = (self.clone(), self.inner.raft.clone(), self.inner.transport.clone());
         let mut closed = self.inner.closed.subscribe();
@@ -493,6 +528,7 @@ impl Inbound {
         // Raft would stop the node over a snapshot that can't be installed.
         let committed = self.inner.raft.metrics().borrow_watched().local_committed;
         check_snapshot(&vote, &meta, committed)?;
+        self.check_committed(&vote, meta.last_log_id)?;
         let snapshot = Snapshot { meta, snapshot: dir };
         let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
         Ok(answer.encode(encoding))

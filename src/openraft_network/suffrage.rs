@@ -20,12 +20,16 @@
 //! A node that was rolled back to an older copy of its directory is in the same state from the moment at which
 //! the leader notices (`followers.rs`) and names a position.
 //!
+//! If nobody notices, such nodes can elect a leader whose log contradicts entries that this node has committed.
+//! This node may then hold the only copy of acknowledged writes, so it changes nothing: until it stops, it neither
+//! follows nor votes. After a restart it finds the contradiction again.
+//!
 //! One gap is left: a candidate that was given this node's vote before the loss, stood still until the node
 //! had caught up, and only then wins the others. That takes a pause of its process that outlasts all this.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -79,6 +83,8 @@ struct Inner {
     /// The cluster that counts this node among its members while it belongs to none, and when
     /// that was last heard.
     claimed: Mutex<Option<(ClusterId, Instant)>>,
+    /// An entry that this node has committed, and an entry of a leader that contradicts it.
+    divergence: OnceLock<(LogPosition, LogPosition)>,
 }
 
 impl Suffrage {
@@ -103,6 +109,7 @@ impl Suffrage {
             has_renounced: AtomicBool::new(false),
             stands_back: Mutex::new(false),
             claimed: Mutex::new(None),
+            divergence: OnceLock::new(),
         };
         let this = Self { inner: Arc::new(inner) };
         this.catch_up();
@@ -187,6 +194,29 @@ impl Suffrage {
         });
     }
 
+    /// Takes the node out of the cluster, because the leader's entry `theirs` contradicts the `committed` one.
+    pub(super) fn note_divergence(&self, committed: LogId, theirs: LogId) {
+        if self.inner.divergence.set((committed.into(), theirs.into())).is_ok() {
+            tracing::error!(
+                %committed,
+                leader_entry = %theirs,
+                "the leader's log contradicts entries that this node has committed; it serves no clients, and its data directory may hold the only copy of acknowledged writes"
+            );
+            self.tell_raft();
+        }
+    }
+
+    /// Checks that no leader's log has contradicted what this node has committed.
+    ///
+    /// # Errors
+    /// [`Refusal::Diverged`] if one has.
+    pub fn refuse_if_diverged(&self) -> Result<(), Refusal> {
+        match self.inner.divergence.get() {
+            Some(&(committed, theirs)) => Err(Refusal::Diverged { committed, theirs }),
+            None => Ok(()),
+        }
+    }
+
     /// Keeps the node from leading as long as it `renounces` that, for its data is damaged. Others still get
     /// its vote, which rests on its log.
     pub fn renounce(&self, renounces: bool) {
@@ -225,8 +255,9 @@ impl Suffrage {
     /// True if the node may follow the leader of `vote`.
     ///
     /// # Errors
-    /// [`Refusal::Outdated`] if it may have helped to elect a newer one.
+    /// [`Refusal::Outdated`] if it may have helped to elect a newer one, and as [`Self::refuse_if_diverged`].
     pub(super) fn may_follow(&self, vote: &Vote) -> Result<(), Refusal> {
+        self.refuse_if_diverged()?;
         match self.missing() {
             Some(end) if vote.leader_id().term < end.term => Err(Refusal::Outdated { term: end.term }),
             Some(_) | None => Ok(()),
@@ -245,8 +276,9 @@ impl Suffrage {
     ///
     /// # Errors
     /// [`Refusal::CatchingUp`] as long as it may lack what it once confirmed, and [`Refusal::NoCluster`] as
-    /// long as its restored state waits for a cluster.
+    /// long as its restored state waits for a cluster. Also as [`Self::refuse_if_diverged`].
     pub fn may_vote(&self) -> Result<(), Refusal> {
+        self.refuse_if_diverged()?;
         if self.inner.data.refounds() {
             return Err(Refusal::NoCluster);
         }

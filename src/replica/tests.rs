@@ -89,6 +89,47 @@ fn a_leader_is_confirmed_by_the_vote_on_disk_and_an_earlier_one_is_not() {
 }
 
 #[test]
+fn read_waits_for_an_entry_of_the_leader_that_confirmed_it() {
+    let node = alone();
+    node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
+    let applied = node.replica.store.applied_log_id().unwrap();
+    let wait = |leader_id| {
+        let deadline = || crate::deadline::Deadline::after(std::time::Duration::from_millis(50));
+        let read = crate::LogId::new(leader_id, applied.index);
+        node.run(async { node.replica.consensus.wait_applied(read, deadline()).await })
+    };
+    assert!(wait(applied.leader_id).is_ok());
+    let later = Vote::new(applied.leader_id.term + 1, 2).leader_id;
+    assert!(wait(later).is_err(), "that leader's log may have other entries up to this index");
+}
+
+#[test]
+fn only_a_current_leader_that_contradicts_committed_entries_stops_the_node() {
+    let node = alone();
+    node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
+    let Replica { inbound, raft, store, .. } = &node.replica;
+    raft.runtime_config().elect(false);
+    let sender = inbound.admit(Headers::default()).unwrap();
+    let append = |term, after_index: Option<u64>| {
+        let vote = Vote::new_committed(term, 2);
+        let prev_log_id = after_index.map(|index| crate::LogId::new(vote.leader_id, index));
+        let request = AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        node.run(inbound.append(sender, Encoding::Binary, request.encode(Encoding::Binary)))
+    };
+    append(8, None).unwrap();
+    let committed = store.applied_log_id().unwrap().index;
+    assert!(append(7, Some(committed)).is_ok(), "Raft tells a deposed leader of the higher vote");
+    assert!(append(8, Some(committed + 1_000)).is_ok(), "this node is merely behind");
+    assert_eq!(append(8, Some(committed)).unwrap_err().conflict(), Some("diverged_log"));
+    assert_eq!(append(9, None).unwrap_err().conflict(), Some("diverged_log"));
+}
+
+#[test]
 fn a_renewal_goes_through_the_log_only_if_it_changes_something() {
     let node = alone();
     let (caller, Replica { log, store, .. }) = (node.anyone(), &node.replica);

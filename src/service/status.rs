@@ -129,7 +129,7 @@ impl Service {
             alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
             members_are_proven: self.node.config.security.proves_members(),
             certificate_days: self.stats.certificate_days.get().map(|days| days()),
-            damage: self.upkeep.integrity.damage(),
+            damage: self.node.divergence().or_else(|| self.upkeep.integrity.damage()),
             rebuilt_ms: self.node.soundness.rebuilt_ms,
             superseded: self.node.transport.contacts().departed(),
             settings: self.node.config.shared_settings(),

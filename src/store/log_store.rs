@@ -167,6 +167,11 @@ impl RocksLogStore {
         self.shared.tail.lock().vote
     }
 
+    /// The last entry that this node knows to be committed. After a start, the state may have applied more.
+    pub fn committed(&self) -> Option<LogId> {
+        self.shared.tail.lock().committed
+    }
+
     /// The last entry that was purged, if any was.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.tail.lock().purged

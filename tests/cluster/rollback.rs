@@ -143,3 +143,53 @@ async fn crashed_follower_is_not_reported_as_rolled_back() {
     cluster.assert_has_all(&load.stop().await).await;
     assert!(cluster.nodes.values().all(|node| !node.log().contains(LOSS)));
 }
+
+/// Two of three voters are rolled back while the leader is down, so nobody notices and they elect one of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keeps_its_data() {
+    let mut cluster = Builder::new().form(3).await;
+    cluster.put(1, "k", "old").await.ok();
+    cluster.settle().await;
+    let copies = [(2, take_copy(&mut cluster, 2).await), (3, take_copy(&mut cluster, 3).await)];
+    for _ in 0..20 {
+        cluster.put(1, "k", "only on node 1").await.ok();
+    }
+    let revision = cluster.settle().await.revision;
+    for (id, copy) in copies {
+        roll_back(&mut cluster, id, copy);
+    }
+    let term = cluster.status(1).await.term;
+    cluster.node(1).terminate().await;
+    for id in [2, 3] {
+        cluster.node(id).start().await;
+    }
+    // They need a term that node 1 has not seen, or its longer log would win the next election.
+    while cluster.settle().await.term <= term {
+        let leader = cluster.leader().await;
+        cluster.http.post(cluster.addr(leader), "/v1/leader/transfer", &json!({})).await;
+    }
+
+    // In the second round the leader's log has grown past that of node 1.
+    for writes in [0, 40] {
+        for _ in 0..writes {
+            cluster.put(2, "other", "v").await.ok();
+        }
+        cluster.node(1).start().await;
+        let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
+        assert!(matches!(read.status, 503 | 504), "{}", read.text());
+        let status = eventually("node 1 finds the contradiction", async || {
+            let status = cluster.status(1).await;
+            if status.damage.is_some() { Ok(status) } else { Err(format!("{status:?}")) }
+        })
+        .await;
+        assert!(!status.ready && status.cannot_vote.is_some(), "{status:?}");
+        assert_eq!(status.revision, revision);
+        let local = cluster.http.get(cluster.addr(1), "/v1/kv/k?consistency=local").await;
+        assert!(local.error(503, "unavailable").0.contains("contradicts"));
+        cluster.put(1, "k", "new").await.error(503, "unavailable");
+        assert_eq!(cluster.get(2, "k", "linearizable").await.as_deref(), Some("old"));
+        assert_ne!(cluster.members(2).await.members[0].lag, Some(0));
+        assert_eq!(Cli::of(&cluster).code(&["status"]).await, Some(1));
+        assert_eq!(cluster.node(1).terminate().await.0, Some(0));
+    }
+}

@@ -101,7 +101,7 @@ impl Archivist {
     /// The last committed entry. Whatever this cluster had archived before the call is not behind it.
     async fn committed(&self) -> Result<u64, Trouble> {
         let Parts { read_index, .. } = self.parts()?;
-        read_index.get_as_leader().await.map_err(|_| Trouble::NotLeading)
+        read_index.get_as_leader().await.map(|read| read.index).map_err(|_| Trouble::NotLeading)
     }
 
     /// Whether this node's log has the last entry of a segment too, of those that it can know, and so all
