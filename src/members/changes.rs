@@ -84,7 +84,7 @@ impl Members {
     ///
     /// # Errors
     /// When the set is empty, names unknown nodes, or no majority of it is
-    /// reachable and `force` is off.
+    /// reachable and `force` is off. Also, whatever `force` says, when a quorum needs a voter that may not vote.
     pub(crate) async fn change_membership(
         &self,
         voters: BTreeSet<NodeId>,
@@ -112,7 +112,7 @@ impl Members {
     ///
     /// # Errors
     /// When it is no member, is the last voter, or no majority of the rest is
-    /// reachable and `force` is off; when the successor can't vote yet.
+    /// reachable and `force` is off; when the successor can't vote yet, or a quorum needs a voter that may not vote.
     pub(crate) async fn remove_member(
         &self,
         id: NodeId,

@@ -4,10 +4,8 @@
 //! invited into one in the same way. Where there is a secret, the handshake of their connection has proven it
 //! before.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::Members;
@@ -205,15 +203,6 @@ impl Members {
         let membership = self.consensus.view().membership;
         let addr = membership.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default();
         self.probe(id, &addr).await
-    }
-
-    /// The nodes among `members` that answer, and this one.
-    pub(super) async fn reachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let mine = self.node.id();
-        let probes = members
-            .iter()
-            .map(|id| async move { (*id == mine || self.probe_member(*id).await.is_ok()).then_some(*id) });
-        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Checks an address at which no node has to run yet.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::Members;
 use super::progress::{POLL, lacks_little};
+use super::quorum::Availability;
 use crate::NodeId;
 use crate::error::Error;
 
@@ -53,7 +54,7 @@ impl Members {
         }
     }
 
-    /// The node that answers and has caught up best, of those with a valid certificate if there are any.
+    /// The node that may vote and has caught up best, of those with a valid certificate if there are any.
     pub(super) async fn successor_among(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, Error> {
         if voters.is_empty() {
             return Err(Error::Conflict {
@@ -61,7 +62,10 @@ impl Members {
                 message: "there is no other voter that could lead".to_owned(),
             });
         }
-        let asked = voters.iter().map(|id| async move { Some((*id, self.probe_member(*id).await.ok()?)) });
+        let asked = voters.iter().map(|id| async move {
+            let Availability::Votes(introduction) = self.availability_of(*id).await else { return None };
+            Some((*id, introduction))
+        });
         let reachable = join_all(asked).await.into_iter().flatten();
         let replication = self.node.metrics().replication.unwrap_or_default();
         let best = reachable.max_by_key(|(id, it)| {
@@ -69,11 +73,13 @@ impl Members {
         });
         best.map(|(id, _)| id).ok_or_else(|| Error::Conflict {
             code: "unreachable_successor",
-            message: format!("none of the voters {voters:?} answers, one of which would have to lead"),
+            message: format!(
+                "none of the voters {voters:?} answers and may vote, one of which would have to lead"
+            ),
         })
     }
 
-    /// Waits until node `id` answers and lacks little of the log. While leadership moves
+    /// Waits until node `id` answers, may vote and lacks little of the log. While leadership moves
     /// nothing is written, and with a node that can't take over that lasts until an
     /// election has found another one.
     async fn ready_to_lead(&self, id: NodeId) -> Result<(), Error> {
@@ -96,7 +102,8 @@ impl Members {
             let (last_log_index, matched_index) = self.progress_of(id);
             let purged_index = self.node.metrics().purged.map(|log_id| log_id.index);
             // Entries that are purged would have to come as a snapshot.
-            if matched_index >= purged_index && lacks_little(matched_index, last_log_index) {
+            let is_close = matched_index >= purged_index && lacks_little(matched_index, last_log_index);
+            if is_close && matches!(self.availability_of(id).await, Availability::Votes(_)) {
                 return Ok(());
             }
             if Instant::now() >= deadline {

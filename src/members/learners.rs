@@ -74,6 +74,9 @@ impl Members {
     ) -> Result<(), Error> {
         let Some(introduction) = self.examine(id, addr, votes).await? else { return Ok(()) };
         let is_member = self.consensus.view().membership.get_node(&id).is_some();
+        if !is_member {
+            self.require_present_quorum().await?;
+        }
         // A member that lost its folder is let in by `invitation.rs`.
         if !is_member && introduction.cluster_id.is_none() {
             self.let_in(&introduction, addr).await?;

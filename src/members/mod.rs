@@ -3,7 +3,7 @@
 //! A cluster is founded, nodes join it as learners, are promoted, moved, replaced and removed. A node id is
 //! never given to another node. Each file stands on those before it:
 //!
-//! 1. `greeting`, `calls`, `status` and `progress`: the questions that members ask each other.
+//! 1. `greeting`, `calls`, `status`, `progress` and `quorum`: the questions that members ask each other.
 //! 2. `leader_transfer`, `invitation`, `voters` and `learners`: the steps that a leader takes.
 //! 3. `changes`: a change as a whole, wherever it is asked for.
 //! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level`,
@@ -31,6 +31,7 @@ mod leader_transfer;
 mod learners;
 mod moves;
 mod promotion;
+mod quorum;
 mod reconnect;
 
 use std::sync::{Arc, OnceLock};

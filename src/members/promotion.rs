@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use super::Members;
 use super::progress::{coming_voters, lacks_little};
+use super::quorum::Unavailable;
 use crate::error::Error;
 use crate::openraft_network::forward::{ManageRequest, ManageResponse};
 
@@ -70,8 +71,17 @@ impl Members {
             return Ok(());
         }
         // With three voters of which one is dead, this one would be needed for every majority.
-        let reachable = self.reachable_among(&voters).await;
-        let silent: Vec<_> = voters.difference(&reachable).collect();
+        let Unavailable { cannot_vote, unreachable } = self.unavailable_among(&voters).await;
+        if !cannot_vote.is_empty() {
+            return Err(Error::Conflict {
+                code: "unreachable_majority",
+                message: format!(
+                    "the voters {:?} may not vote yet, and with one more voter the cluster would need more of the others; wait until they are refilled",
+                    Vec::from_iter(cannot_vote)
+                ),
+            });
+        }
+        let silent = Vec::from_iter(unreachable);
         if !silent.is_empty() {
             return Err(Error::Conflict {
                 code: "unreachable_majority",

@@ -1,7 +1,7 @@
 //! Changes of the voters, as the leader makes them.
 //!
-//! Each is checked before it is proposed: the nodes that it names exist and answer, a majority of the new
-//! voters is reachable, and a leader that is to go hands leadership over first.
+//! Each is checked before it is proposed: the nodes that it names exist and answer, a quorum of the voters
+//! can vote (`quorum.rs`), and a leader that is to go hands leadership over first.
 
 use tokio::time::Instant;
 
@@ -15,6 +15,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use super::Members;
 use super::calls::CHANGE_TIMEOUT;
 use super::progress::{POLL, coming_voters, lacks_little};
+use super::quorum::Availability;
 use crate::consensus::view::leader_of;
 use crate::error::Error;
 use crate::{Member, NodeId, TypeConfig};
@@ -42,9 +43,7 @@ impl Members {
                 "unknown nodes {unknown:?}: add them as learners first (POST /add-learner)"
             )));
         }
-        if !force {
-            self.require_reachable_majority(voters).await?;
-        }
+        self.require_quorums(Some(voters), force).await?;
         if !voters.contains(&self.node.id()) {
             self.hand_over_before_leaving(voters).await?;
         }
@@ -64,20 +63,6 @@ impl Members {
         let successor = self.successor_among(&staying).await?;
         self.transfer_here(Some(successor)).await?;
         Err(Error::NotLeader { node: self.node.id(), leader: self.consensus.view().leader_addr() })
-    }
-
-    async fn require_reachable_majority(&self, voters: &BTreeSet<NodeId>) -> Result<(), Error> {
-        let reachable = self.reachable_among(voters).await;
-        if reachable.len() > voters.len() / 2 {
-            return Ok(());
-        }
-        let missing: Vec<_> = voters.difference(&reachable).collect();
-        Err(Error::Conflict {
-            code: "unreachable_majority",
-            message: format!(
-                "of the voters {voters:?} nodes {missing:?} can't be reached, so that the new cluster would have no majority; start them first, or insist with --force (?force=true)"
-            ),
-        })
     }
 
     pub(crate) async fn promote_here(&self, id: NodeId, patience: Duration) -> Result<(), Error> {
@@ -100,12 +85,15 @@ impl Members {
     /// need more of the others then.
     async fn require_caught_up(&self, id: NodeId) -> Result<(), Error> {
         let (last_log_index, matched_index) = self.progress_of(id);
-        let obstacle = if !lacks_little(matched_index, last_log_index) {
-            "is still catching up; promote it when it has"
-        } else if self.probe_member(id).await.is_err() {
-            "does not answer; start it first"
+        let availability = if lacks_little(matched_index, last_log_index) {
+            self.availability_of(id).await
         } else {
-            return Ok(());
+            Availability::CannotVote
+        };
+        let obstacle = match availability {
+            Availability::Votes(_) => return Ok(()),
+            Availability::CannotVote => "is still catching up; promote it when it has",
+            Availability::Unreachable => "does not answer; start it first",
         };
         Err(Error::CatchUp { message: format!("learner {id} {obstacle}"), matched_index, last_log_index })
     }
@@ -138,6 +126,7 @@ impl Members {
         }
         // Among the former voters too, if a change that takes it out was left half done.
         if !membership.voter_ids().any(|voter| voter == id) {
+            self.require_present_quorum().await?;
             let learner = BTreeSet::from([id]);
             return self.change(ChangeMembers::RemoveNodes(learner), "removing the learner", patience).await;
         }

@@ -95,7 +95,7 @@ pub(super) async fn add_learner(mut call: Call) -> Result<HttpResponse, Failure>
     path = "/change-membership",
     tag = "management",
     request_body(content = Vec<u64>, example = json!([1, 2, 3])),
-    params(("force" = Option<bool>, Query, description = "carry it out although it looks unsafe")),
+    params(("force" = Option<bool>, Query, description = "carry it out although voters are unreachable")),
     responses(
         (status = 200, description = "committed and uniform", body = String, example = json!("Ok")),
         (status = 409, description = "another change is in progress", body = ErrorAnswer),
@@ -279,7 +279,7 @@ pub(super) async fn move_member(mut call: Call) -> Result<HttpResponse, Failure>
     params(
         ("id" = u64, Path, description = "the member"),
         ("successor" = Option<u64>, Query, description = "the learner that is to vote in its place"),
-        ("force" = Option<bool>, Query, description = "remove it although that looks unsafe"),
+        ("force" = Option<bool>, Query, description = "remove it although voters are unreachable"),
     ),
     responses(
         (status = 200, description = "it is no member any more", body = RemovedAnswer),

@@ -273,3 +273,69 @@ async fn a_leader_that_was_just_elected_takes_changes_at_once() {
     cluster.node(3).terminate().await;
     cluster.settle().await;
 }
+
+/// Three voters, of which node 1 leads and node 3 has lost its data directory. Its refill outlasts the test.
+async fn beside_refill() -> TestCluster {
+    let slow = Builder::new().options(|options| {
+        options.snapshot_rate_bytes_per_second = Some(kvorum::config::ByteSize(64 << 10));
+        options.learner_catch_up_timeout_ms = Some(500);
+        // Node 1 must stay the leader on a busy machine.
+        options.election_timeout_min_ms = Some(2_000);
+        options.election_timeout_max_ms = Some(3_000);
+    });
+    let mut cluster = slow.form(3).await;
+    for number in 0..10 {
+        let mut large = vec![0; 1_000_000];
+        getrandom::fill(&mut large).unwrap();
+        cluster.http.put(cluster.addr(1), &format!("large-{number}"), large).await.ok();
+    }
+    crate::rollback::lead_by_node_1(&cluster).await;
+    for id in [1, 2] {
+        cluster.http.call("POST", cluster.addr(id), "/v1/snapshot", &[], "").await.ok();
+        eventually("the log is purged", async || cluster.status(id).await.purged_index.ok_or(String::new()))
+            .await;
+    }
+    cluster.node(3).kill();
+    std::fs::remove_dir_all(cluster.nodes[&3].data_dir()).unwrap();
+    cluster.node(3).start().await;
+    eventually("node 3 is admitted", async || cluster.status(3).await.cluster_id.ok_or(String::new())).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_that_needs_a_voter_being_refilled_is_refused_even_with_force() {
+    let mut cluster = beside_refill().await;
+    cluster.add_node(4).await;
+    cluster.add_learner(1, 4).await.error(504, "timeout");
+    for (method, path, body) in [
+        ("DELETE", "/v1/members/2", ""),
+        ("DELETE", "/v1/members/2?force=true", ""),
+        ("DELETE", "/v1/members/1?force=true", ""),
+        ("POST", "/change-membership?force=true", "[1,3]"),
+        // Node 4 is a learner that is still being filled.
+        ("POST", "/change-membership", "[1,4]"),
+        ("POST", "/change-membership?force=true", "[1,2,3,4]"),
+    ] {
+        let refused = cluster.http.call(method, cluster.addr(2), path, &[], body).await;
+        let (message, _) = refused.error(409, "unreachable_majority");
+        assert!(message.contains("may not vote yet"), "{path} {body}: {message}");
+    }
+    let by_etcd =
+        cluster.http.post(cluster.addr(1), "/v3/cluster/member/remove", &json!({ "ID": "2" })).await;
+    assert!(by_etcd.text().contains("not enough started members"), "{}", by_etcd.text());
+    assert_eq!(cluster.voters(1).await, [1, 2, 3]);
+    cluster.put(1, "k", "v").await.ok();
+
+    // Without node 2 no change can be committed, and no voter can take over.
+    cluster.node(2).kill();
+    let removal = cluster.http.call("DELETE", cluster.addr(1), "/v1/members/4", &[], "").await;
+    removal.error(409, "unreachable_majority");
+    let transfer = cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({})).await;
+    transfer.error(409, "unreachable_successor");
+    cluster.node(2).start().await;
+
+    // The voter that is being refilled can go.
+    cluster.leader_among(&[1, 2]).await;
+    cluster.http.call("DELETE", cluster.addr(1), "/v1/members/3", &[], "").await.ok();
+    assert_eq!(cluster.voters(1).await, [1, 2]);
+}

@@ -71,7 +71,7 @@ impl Caller {
     ///
     /// # Errors
     /// When the set is empty, names unknown nodes, or no majority of it is
-    /// reachable and `force` is off.
+    /// reachable and `force` is off. Also, whatever `force` says, when a quorum needs a voter that may not vote.
     pub async fn change_membership(&self, voters: BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
         self.service.members.change_membership(voters, force, self.patience()).await
@@ -90,7 +90,7 @@ impl Caller {
     ///
     /// # Errors
     /// When it is no member, is the last voter, or no majority of the rest is
-    /// reachable and `force` is off.
+    /// reachable and `force` is off. Also, whatever `force` says, when a quorum needs a voter that may not vote.
     pub async fn remove_member(&self, id: NodeId, force: bool) -> Result<(), Error> {
         let _place = self.may_change_members().await?;
         self.service.members.remove_member(id, None, force, self.patience()).await
@@ -112,6 +112,7 @@ impl Caller {
     /// When it is no member, the address is another member's or not a peer port, or another member is moving.
     pub async fn move_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
         let _place = self.may_change_members().await?;
+        self.service.members.require_present_quorum().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
         let (members, wanted) = (&self.service.members, MemberMove { id, addr });
         if let Some(change) = members.plan_move(&wanted)? {
@@ -284,6 +285,7 @@ impl Caller {
             return Err(Error::Conflict { code: "node_id_in_use", message });
         }
         self.service.members.require_own_addr().await?;
+        self.service.members.require_present_quorum().await?;
         let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
         self.write_card(MemberChange::Write { id, card: card.clone() }).await?;
         tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");
