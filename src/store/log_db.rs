@@ -48,7 +48,7 @@ const OLDEST_WAL: &str = "rocksdb.min-log-number-to-keep";
 const MIB: usize = 1024 * 1024;
 
 /// The contents of the folder when it is opened.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Extent {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,

@@ -18,7 +18,7 @@ use super::applied::Applied;
 use super::apply::stored_rules;
 use super::data_dir::DataDir;
 use super::generation;
-use super::log_codec::Payload;
+use super::log_codec::{LeaderId, Payload};
 use super::log_db::{Extent, LogDb};
 use super::log_store::{FatalHook, LogOptions, RocksLogStore};
 use super::roster::Roster;
@@ -27,7 +27,8 @@ use super::state_machine::StateMachineStore;
 use crate::edge::inflight::InflightBytes;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, Store};
-use crate::{Entry, LogId, Membership, NodeId, TypeConfig};
+use crate::raft_types::fit_one_log;
+use crate::{Entry, LogId, NodeId, StoredMembership, TypeConfig};
 
 /// Bytes of log entries that are looked at together.
 const ENTRIES_BYTES: usize = 8 << 20;
@@ -83,7 +84,9 @@ pub struct Survivor {
     /// The copy of a damaged state in which flipped bits were flipped back, if `place` is that.
     pub mended: Option<SnapshotDir>,
     /// The memberships that may count: that of the state, and later ones in the log.
-    memberships: Vec<Membership>,
+    memberships: Vec<StoredMembership>,
+    /// The vote and the bounds of its log, as far as they were read.
+    extent: Extent,
 }
 
 impl Survivor {
@@ -120,7 +123,7 @@ impl Survivor {
         }
         if survivor.memberships.is_empty() && survivor.state.damage().or(survivor.log.damage()).is_some() {
             let noted = Roster::stored(data).and_then(|roster| roster.into_membership(data.node_id()));
-            survivor.memberships.extend(noted.map(|noted| noted.membership().clone()));
+            survivor.memberships.extend(noted);
         }
         Ok(survivor)
     }
@@ -132,13 +135,14 @@ impl Survivor {
         (self.applied, self.committed, self.end) = (applied.index(), applied.index(), applied.log_id);
         (self.applied_id, self.revision) = (applied.log_id, store.revision());
         self.place = Some((place, applied.log_id.map_or(0, |last| last.index + 1)));
-        self.memberships = vec![applied.membership.membership().clone()];
+        self.memberships = vec![applied.membership];
         self.memberships.retain(|membership| membership.voter_ids().next().is_some());
         Ok(())
     }
 
     fn look_into(&mut self, log: &LogDb) -> Result<(), StorageError> {
         let found = log.load()?;
+        self.extent = found;
         // A state from a snapshot may be ahead of the log.
         self.end = self.end.max(found.last);
         self.committed = self.committed.max(found.committed.map_or(0, |committed| committed.index));
@@ -164,7 +168,7 @@ impl Survivor {
     pub fn learn_members(&mut self, entries: &[Entry]) {
         for entry in entries {
             if let Payload::Membership(membership) = &entry.payload {
-                self.memberships.push(membership.clone());
+                self.memberships.push(StoredMembership::new(Some(entry.log_id), membership.clone()));
             }
         }
     }
@@ -219,11 +223,66 @@ impl Survivor {
         membership.nodes().map(|(id, member)| (*id, member.addr.clone(), voters.contains(id))).collect()
     }
 
-    /// Whether nodes that are not among `present` could have confirmed a write by themselves.
+    /// Returns the index of the entry that holds the last membership.
+    pub fn membership_index(&self) -> Option<u64> {
+        self.memberships.last()?.log_id().map(|set| set.index)
+    }
+
+    /// Returns the last entry that the node knows to be committed.
+    pub fn committed_id(&self) -> Option<LogId> {
+        self.applied_id.max(self.extent.committed)
+    }
+
+    /// Returns the term of the node's vote; zero if it has none.
+    pub fn voted_term(&self) -> u64 {
+        self.extent.vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// Returns the node that it voted for last, and the leader that wrote its last entry.
+    pub fn leaders(&self) -> impl Iterator<Item = LeaderId> + use<> {
+        self.extent.vote.map(|vote| vote.leader_id).into_iter().chain(self.end.map(|end| end.leader_id))
+    }
+
+    /// Returns whether the log can be read and reaches as far as the state. A shorter one may have lost its end.
+    pub fn has_whole_log(&self) -> bool {
+        self.log == Part::Whole && self.extent.last >= self.applied_id
+    }
+
+    /// Returns whether the history in `data`, once it ends with `end`, is known not to hold `entry`.
+    ///
+    /// # Errors
+    /// When the log can't be read.
+    pub fn contradicts(
+        &self,
+        data: &DataDir,
+        end: Option<LogId>,
+        entry: LogId,
+    ) -> Result<bool, StorageError> {
+        let known = [end, self.applied_id, self.extent.purged];
+        if known.iter().flatten().any(|own| !fit_one_log(own, &entry)) {
+            return Ok(true);
+        }
+        let is_in_log =
+            self.extent.first.is_some_and(|first| (first..end_of(&self.extent)).contains(&entry.index));
+        let mut differs = false;
+        if is_in_log && self.has_whole_log() {
+            visit(&LogDb::open_read_only(&data.log())?, entry.index, entry.index + 1, |own| {
+                differs = own.log_id != entry;
+                Ok(())
+            })?;
+        }
+        Ok(differs)
+    }
+
+    /// Returns whether nodes that are not among `present` could have committed a write by themselves.
     pub fn others_had_majority(&self, present: &BTreeSet<NodeId>) -> bool {
-        let are_few = |voters: &BTreeSet<NodeId>| 2 * voters.intersection(present).count() < voters.len();
-        // While voters change, a majority of both sets has to confirm.
-        self.memberships.iter().any(|membership| membership.get_joint_config().iter().all(are_few))
+        // A committed membership ends all earlier ones. A later one may have been overwritten, or be in force.
+        let committed = self.committed.min(self.end.map_or(0, |end| end.index));
+        let is_committed = |it: &StoredMembership| it.log_id().is_none_or(|set| set.index <= committed);
+        let Some(settled) = self.memberships.iter().rposition(is_committed) else { return true };
+        // Either set of a joint membership can go on alone with the next entry, which the other set never gets.
+        let mut sets = self.memberships.iter().skip(settled).flat_map(StoredMembership::get_joint_config);
+        sets.any(|voters| 2 * voters.intersection(present).count() < voters.len())
     }
 
     /// Whether `present` are a majority, and so can go on as the cluster that they are.

@@ -67,6 +67,8 @@ mod readme;
 #[cfg(test)]
 mod reads;
 #[cfg(test)]
+mod recover;
+#[cfg(test)]
 mod refill;
 #[cfg(test)]
 mod replace;

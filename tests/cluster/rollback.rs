@@ -35,7 +35,7 @@ pub(crate) async fn take_copy(cluster: &mut TestCluster, id: NodeId) -> PathBuf 
 }
 
 /// Kills node `id` and puts `copy` in the place of its data directory.
-fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
+pub(crate) fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
     let directory = cluster.nodes[&id].data_dir();
     cluster.node(id).kill();
     fs::remove_dir_all(&directory).unwrap();
@@ -48,7 +48,7 @@ async fn steady(builder: Builder) -> TestCluster {
         options.election_timeout_min_ms = Some(2_000);
         options.election_timeout_max_ms = Some(3_000);
     });
-    let cluster = builder.form(3).await;
+    let cluster = Box::pin(builder.form(3)).await;
     lead_by_node_1(&cluster).await;
     cluster
 }

@@ -9,7 +9,7 @@
 //!   with all of its history, of a snapshot of etcd (`etcd.rs`), or of an archive, which has every moment
 //!   (`archived.rs`) of each cluster (`choice.rs`). With an earlier revision it takes back what came later.
 //! - `recover.rs` takes the folder of the best survivor, when a majority of the voters is gone for good,
-//!   and applies what its log still holds.
+//!   and applies what its log still holds. `loss.rs` tells whether acknowledged writes may be missing from it.
 //! - `take_over.rs` runs at the start of a node, on a folder that etcd's own tools have restored.
 //! - `past.rs` makes no lasting folder: it opens stored states for `kvorum undo`, `diff` and `history`.
 //! - Of new clusters, revisions go on far above all that clients can have seen, and everything before is
@@ -25,6 +25,7 @@ mod choice;
 mod etcd;
 mod input;
 mod leap;
+mod loss;
 mod outcome;
 mod past;
 mod progress;

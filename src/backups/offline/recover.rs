@@ -4,7 +4,7 @@
 //! leader and index, therefore has all that was committed of what any of them has, and it is the one that
 //! is taken. A node that had lost its folder and was still catching up is no exception: its log is as
 //! whole as others up to where it ends. Writes that only lost nodes had confirmed are gone, and nothing that
-//! is left can tell how many there were; whether there can be any, the members tell.
+//! is left can tell how many there were; `loss.rs` tells whether there can be any.
 //!
 //! All that is said rests on what was read: log and state of each folder, to the last byte. Of the node that
 //! is taken, a state that can't be read is made anew (`store/salvage.rs`), and gets what only damaged logs
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::OPTIONS;
 use super::leap::unseen_revision;
+use super::loss::{Risk, risk_of};
 use super::outcome::{Failure, Format, OutputArgs, Report};
 use super::restore::next_steps;
 use crate::error::StorageError;
@@ -103,9 +104,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         left.holds.learn_members(&beyond);
     }
     let chosen = all.iter().find(|left| left.data.root() == root).expect("it is one of them");
-    let whole = all.iter().filter(|left| left.has_all());
-    let present: BTreeSet<NodeId> = whole.map(|left| left.data.node_id()).collect();
-    let may_lack = chosen.holds.others_had_majority(&present);
+    let directories: Vec<_> = all.iter().map(|left| (&left.data, &left.holds)).collect();
+    let end = beyond.last().map(|last| last.log_id).or(chosen.holds.end);
+    let risk = risk_of((&chosen.data, &chosen.holds), end, &directories)?;
     let sound = all.iter().filter(|left| left.is_sound()).map(|left| left.data.node_id());
     let is_majority = chosen.holds.is_majority(&sound.collect());
     let others = chosen.others_of(&all);
@@ -121,16 +122,15 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         None => format!("The most advanced is {folder}."),
     });
     lines.extend(way.as_ref().map(|way| told(way, &others)));
-    lines.extend(chosen.warnings(may_lack, beyond.last()));
+    lines.extend(chosen.warnings(risk, beyond.last()));
     // An operator who has begun, or insists, can't start them as they were.
     if is_majority && interrupted.is_none() && !args.yes {
-        let advice = "This is a majority of the voters. Start the nodes instead: nothing is lost then.";
-        lines.push(advice.to_owned());
+        lines.push(instead(risk).to_owned());
     }
     let mut json = json!({
         "folders": all.iter().map(Left::json).collect::<Vec<_>>(),
         "chosen": folder,
-        "may_lack_writes": may_lack,
+        "may_lack_writes": risk.is_some(),
         "is_majority": is_majority,
         "is_interrupted": interrupted.is_some(),
         "state_from": way.as_ref().map(name_of),
@@ -201,6 +201,14 @@ pub(super) fn make_alone(folder: &Path, id: NodeId) -> Result<(), Failure> {
         tracing::warn!("{line}");
     }
     Ok(())
+}
+
+/// Returns the advice for directories that are a quorum.
+fn instead(risk: Option<Risk>) -> &'static str {
+    match risk {
+        None => "This is a majority of the voters. Start the nodes instead: nothing is lost then.",
+        Some(_) => "This is a majority of the voters, but starting the nodes instead may lose writes too.",
+    }
 }
 
 /// The end of a look, with the folder whose recovery was interrupted if there is one.
@@ -465,17 +473,26 @@ impl Left {
 
     /// Warnings before this folder is taken, with the last entry that the logs add together if they
     /// do.
-    fn warnings(&self, may_lack: bool, beyond: Option<&Entry>) -> Vec<String> {
+    fn warnings(&self, risk: Option<Risk>, beyond: Option<&Entry>) -> Vec<String> {
         let end = beyond.map(|last| last.log_id).or(self.holds.end);
         let (last, committed) = (end.map_or(0, |end| end.index), self.holds.committed);
-        let loss = if may_lack && (self.holds.log != Part::Whole || beyond.is_some()) {
-            "Writes that only missing nodes or damaged parts of logs had are lost. There is no way to tell whether there are any."
-        } else if may_lack {
-            "Writes that only missing nodes had confirmed are lost. There is no way to tell whether there are any."
-        } else {
-            "No acknowledged write is lost: the missing nodes could not confirm one alone."
+        let mut lines = match risk {
+            Some(Risk::MissingQuorum) if self.holds.log != Part::Whole || beyond.is_some() => vec![
+                "Writes that only missing nodes or damaged parts of logs had are lost. There is no way to tell whether there are any.".to_owned(),
+            ],
+            Some(Risk::MissingQuorum) => vec![
+                "Writes that only missing nodes had confirmed are lost. There is no way to tell whether there are any.".to_owned(),
+            ],
+            Some(Risk::OlderCopies) => vec![
+                "These directories are from different times. Writes that were acknowledged after they were copied may be lost.".to_owned(),
+            ],
+            Some(Risk::Diverged(node)) => vec![format!(
+                "Node {node} has committed entries that this log contradicts. Those writes are lost; to keep them instead, name its directory alone."
+            )],
+            None => vec![
+                "No acknowledged write is lost, provided that each directory is the one its node last ran with and not an older copy: the missing nodes could not commit a write alone.".to_owned(),
+            ],
         };
-        let mut lines = vec![loss.to_owned()];
         if last > committed {
             let range = format!("{} to {last}", committed + 1);
             lines.push(format!("Entries {range} may never have been committed, and count all the same."));
