@@ -136,10 +136,21 @@ impl ReadIndex {
         Self { inner: Arc::new(inner) }
     }
 
-    /// The index that a read which begins now must have applied.
+    /// Returns the index that a read which begins now must have applied.
     pub(crate) async fn get(&self, reader: Reader) -> Confirmation {
+        let committed = self.inner.log.committed();
         let leads = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
-        self.join(if leads { Which::Led } else { Which::Own }, reader).await
+        let read = self.join(if leads { Which::Led } else { Which::Own }, reader).await?;
+        // Once a later leader has committed an entry, only a quorum with a rolled-back node confirms this
+        // one. Term 0 stands for a leader of an older build, which does not name itself.
+        if read.leader_id.term > 0 && committed.is_some_and(|committed| committed.leader_id > read.leader_id)
+        {
+            return Err(ForwardError::Unavailable(format!(
+                "this node has committed entries of a later term than leader {} has; a node was rolled back",
+                read.leader_id.node_id
+            )));
+        }
+        Ok(read)
     }
 
     /// The same, answered only if this node leads.

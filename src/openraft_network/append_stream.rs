@@ -211,7 +211,11 @@ impl Answers {
                                 return Some(self.fail(RPCError::Network(NetworkError::new(&stale))));
                             }
                         }
-                        Err(StreamAppendError::HigherVote(_)) => {}
+                        Err(StreamAppendError::HigherVote(vote)) => {
+                            if let Err(own) = self.tracker.check_vote(&vote) {
+                                return Some(self.fail(RPCError::Network(NetworkError::new(&own))));
+                            }
+                        }
                     }
                     return Some((Ok(answer), self));
                 }

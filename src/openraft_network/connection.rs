@@ -124,7 +124,9 @@ impl Peer {
                 *self.unreported_conflict.lock() = Some(at);
                 return Ok(response);
             }
-            (AppendEntriesResponse::Conflict, None) | (AppendEntriesResponse::HigherVote(_), _) => {
+            (AppendEntriesResponse::Conflict, None) => return Ok(response),
+            (AppendEntriesResponse::HigherVote(vote), _) => {
+                tracker.check_vote(vote).map_err(|own| RPCError::Network(NetworkError::new(&own)))?;
                 return Ok(response);
             }
         };
@@ -234,12 +236,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             {
                 error
             }
-            Ok(response) if response.vote == vote => {
-                tracker.note_acknowledged(last);
+            Ok(response) => {
+                tracker
+                    .check_vote(&response.vote)
+                    .map_err(|own| StreamingError::Network(NetworkError::new(&own)))?;
+                if response.vote == vote {
+                    tracker.note_acknowledged(last);
+                }
                 return Ok(response);
             }
             // A peer that is not there is looked for all the time.
-            other => return other,
+            Err(error) => return Err(error),
         };
         let failures = if self.failed.0 == id { self.failed.1 + 1 } else { 1 };
         self.failed = (id, failures);

@@ -60,7 +60,7 @@ impl Followers {
             let progress = progress.lock();
             (progress.acknowledged, progress.losses)
         };
-        Tracker { follower, term: vote.leader_id.term, progress, acknowledged, losses }
+        Tracker { follower, vote, progress, acknowledged, losses }
     }
 
     /// Forgets `follower`, to which replication starts anew: a member that was added again may be another node.
@@ -86,11 +86,18 @@ impl Followers {
 #[error("the follower has acknowledged the entry since it reported this conflict")]
 pub(super) struct StaleConflict;
 
+/// A follower has accepted this node as the leader of a later term than the request's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the follower knows this node as the leader of the later term {0}; if that persists, this node was rolled back"
+)]
+pub(super) struct OwnLaterTerm(u64);
+
 /// Tracks one request, or one stream of requests whose responses arrive in order.
 #[derive(Debug, Clone)]
 pub(super) struct Tracker {
     follower: NodeId,
-    term: u64,
+    vote: Vote,
     progress: SharedProgress,
     /// The highest index that the follower had acknowledged before it handled the next request.
     acknowledged: Option<u64>,
@@ -100,7 +107,7 @@ pub(super) struct Tracker {
 impl Tracker {
     /// Records that the log up to `last` is about to be sent.
     pub(super) fn note_sent(&self, last: Option<LogId>) {
-        let sent = last.map(|last| LogPosition { term: self.term, index: last.index });
+        let sent = last.map(|last| LogPosition { term: self.vote.leader_id.term, index: last.index });
         let mut progress = self.progress.lock();
         progress.sent = progress.sent.max(sent);
     }
@@ -116,6 +123,17 @@ impl Tracker {
         if progress.refill_to.take_if(|end| matched.map(LogPosition::from) >= Some(*end)).is_some() {
             tracing::info!(node = self.follower, "a follower is refilled and votes again");
         }
+    }
+
+    /// Checks the follower's vote in a response.
+    ///
+    /// # Errors
+    /// [`OwnLaterTerm`] when Openraft must not see the vote. It would lead that term again without an election,
+    /// and a node that was rolled back would reuse the log ids of entries that it has lost.
+    pub(super) fn check_vote(&self, theirs: &Vote) -> Result<(), OwnLaterTerm> {
+        let (ours, leader) = (self.vote.leader_id, theirs.leader_id);
+        let is_own = theirs.is_committed() && leader.node_id == ours.node_id && leader.term > ours.term;
+        if is_own { Err(OwnLaterTerm(leader.term)) } else { Ok(()) }
     }
 
     /// Records that the follower lacks the entry `at`, and starts a refill if it had acknowledged that entry.

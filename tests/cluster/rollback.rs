@@ -193,3 +193,39 @@ async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keep
         assert_eq!(cluster.node(1).terminate().await.0, Some(0));
     }
 }
+
+/// Node 2 leads a late term with node 1, forgets that, and wins an earlier term with node 3, which was down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolled_back_leader_does_not_resume_its_forgotten_term() {
+    let mut cluster = steady(Builder::new()).await;
+    cluster.put(1, "k", "old").await.ok();
+    cluster.settle().await;
+    let copy = take_copy(&mut cluster, 2).await;
+    cluster.settle().await;
+    cluster.node(3).kill();
+    // Far more terms than the later election can use up.
+    for to in [1, 2].repeat(8) {
+        eventually("leadership moves", async || {
+            let moved =
+                cluster.http.post(cluster.addr(to), "/v1/leader/transfer", &json!({ "to": to })).await;
+            if moved.status == 200 { Ok(()) } else { Err(format!("{moved:?}")) }
+        })
+        .await;
+    }
+    cluster.put(2, "k", "forgotten").await.ok();
+    let forgotten = cluster.settle().await.term;
+    cluster.node(1).kill();
+    roll_back(&mut cluster, 2, copy);
+    for id in [2, 3] {
+        cluster.node(id).start().await;
+    }
+    cluster.leader().await;
+    cluster.http.post(cluster.addr(2), "/v1/leader/transfer", &json!({ "to": 2 })).await.ok();
+    cluster.put(2, "k", "new").await.ok();
+
+    cluster.node(1).start().await;
+    let read = cluster.http.get(cluster.addr(1), "/v1/kv/k").await;
+    assert!(matches!(read.status, 503 | 504), "{}", read.text());
+    assert!(cluster.status(2).await.term < forgotten);
+    assert_eq!(cluster.get(3, "k", "linearizable").await.as_deref(), Some("new"));
+}
