@@ -97,6 +97,7 @@ impl Consensus {
             advertised: node.addrs.advertise.clone(),
             raft: raft.clone(),
             read_index: read_index.clone(),
+            suffrage: node.suffrage.clone(),
             applied: store.watch_applied(),
             view: view.clone(),
             heartbeat_interval: config.raft.heartbeat_interval,

@@ -27,6 +27,7 @@ use self::verdict::Standing;
 use super::read_index::ReadIndex;
 use super::view::{View, why_no_leader};
 use crate::error::Error;
+use crate::openraft_network::Suffrage;
 use crate::openraft_network::forward::ForwardError;
 use crate::raft_types::look_at;
 use crate::tasks::Handle;
@@ -82,6 +83,7 @@ pub(super) struct Lookout {
     pub(super) advertised: String,
     pub(super) raft: Raft,
     pub(super) read_index: ReadIndex,
+    pub(super) suffrage: Suffrage,
     pub(super) applied: watch::Receiver<u64>,
     pub(super) view: watch::Receiver<View>,
     pub(super) heartbeat_interval: Duration,
@@ -180,6 +182,8 @@ impl Lookout {
                 served = ended;
             }
             let kept = match standing {
+                // Its watchers would stay silent for ever, at revisions that are not the cluster's.
+                _ if self.suffrage.refuse_if_diverged().is_err() => Contact::LeftOut,
                 _ if ended.duration_since(served) < LOST_AFTER => Contact::Kept,
                 Standing::Unreached(_) | Standing::Removed => Contact::LeftOut,
                 Standing::Ready | Standing::Behind { .. } | Standing::NoLeader(_) => Contact::Leaderless,

@@ -136,6 +136,7 @@ impl LocalNode {
     /// # Errors
     /// [`Error::Unavailable`] until the node has applied an entry, and all that it is refilled with.
     pub(crate) fn ensure_caught_up(&self) -> Result<(), Error> {
+        self.refuse_if_diverged()?;
         let is_applied = |target| self.store.applied_log_id().map(LogPosition::from) >= Some(target);
         let reason = if self.is_refilling_log() || !self.data.refill_target().is_none_or(is_applied) {
             "is still receiving its data from the leader; use another node until it has caught up"

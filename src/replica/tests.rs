@@ -127,6 +127,9 @@ fn only_a_current_leader_that_contradicts_committed_entries_stops_the_node() {
     assert!(append(8, Some(committed + 1_000)).is_ok(), "this node is merely behind");
     assert_eq!(append(8, Some(committed)).unwrap_err().conflict(), Some("diverged_log"));
     assert_eq!(append(9, None).unwrap_err().conflict(), Some("diverged_log"));
+    let left_out = node.replica.consensus.lost(crate::service::Contact::LeftOut);
+    node.run(async { tokio::time::timeout(Duration::from_secs(60), left_out).await })
+        .expect("watch streams end");
 }
 
 #[test]

@@ -29,3 +29,18 @@ fn refilled_node_rejects_local_reads_until_it_has_applied_its_log() {
     append(4..4, 3);
     read().unwrap();
 }
+
+#[test]
+fn empty_node_reports_no_hash_auth_status_or_moment() {
+    let node = Node::start(NOWHERE, |_| {});
+    let caller = node.anyone();
+    for result in [
+        node.run(caller.hash_at(0)).map(drop),
+        node.run(caller.access_status()).map(drop),
+        node.run(caller.beginning()).map(drop),
+        node.run(caller.revision_at(0)).map(drop),
+        node.run(caller.time_of(1)).map(drop),
+    ] {
+        assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+    }
+}

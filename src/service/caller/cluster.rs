@@ -223,9 +223,10 @@ impl Caller {
     /// The hash of that node's state at `revision`, or now if that is zero.
     ///
     /// # Errors
-    /// When the revision can't be read.
+    /// When the revision can't be read, and [`Error::Unavailable`] while the node is empty or being refilled.
     pub async fn hash_at(&self, revision: i64) -> Result<StateHash, Error> {
         let _place = self.ask_for_work(Request::Measure).await?;
+        self.service.consensus.wait_caught_up(self.deadline()).await?;
         self.service
             .node
             .scan(self.holder(), self.deadline(), move |store, _| {

@@ -87,7 +87,7 @@ impl Caller {
     /// # Errors
     /// When the caller may not look at the cluster's state.
     pub async fn revision_at(&self, time_ms: u64) -> Result<NotedMoment, Error> {
-        self.may_look().await?;
+        self.may_read_moments().await?;
         let moments = &self.service.backups.moments;
         let revision = moments.revision_at(time_ms);
         Ok(NotedMoment { revision, time_ms: revision.and_then(|revision| moments.time_of(revision)) })
@@ -99,7 +99,7 @@ impl Caller {
     /// # Errors
     /// When the caller may not look at the cluster's state, or the storage fails.
     pub async fn beginning(&self) -> Result<(NotedMoment, bool), Error> {
-        self.may_look().await?;
+        self.may_read_moments().await?;
         let node = &self.service.node;
         let store = node.store.store();
         let first = self.service.backups.moments.first_from(store.compacted_revision());
@@ -113,8 +113,14 @@ impl Caller {
     /// # Errors
     /// When the caller may not look at the cluster's state.
     pub async fn time_of(&self, revision: i64) -> Result<NotedMoment, Error> {
-        self.may_look().await?;
+        self.may_read_moments().await?;
         let time_ms = self.service.backups.moments.time_of(revision);
         Ok(NotedMoment { revision: Some(revision), time_ms })
+    }
+
+    /// Checks the caller's permission, and that this node is neither empty nor being refilled.
+    async fn may_read_moments(&self) -> Result<(), Error> {
+        self.may_look().await?;
+        self.service.consensus.wait_caught_up(self.deadline()).await
     }
 }

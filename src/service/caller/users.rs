@@ -46,9 +46,10 @@ impl Caller {
     /// Whether authentication is enabled, and the revision of the rules; anybody may know.
     ///
     /// # Errors
-    /// For a token that is not valid.
+    /// For a token that is not valid, and [`Error::Unavailable`] while the node is empty or being refilled.
     pub async fn access_status(&self) -> Result<(bool, u64), Error> {
         self.ask(Request::Greet).await?;
+        self.service.consensus.wait_caught_up(self.deadline()).await?;
         let rules = self.service.node.store.rules_now();
         Ok((rules.is_enabled(), rules.revision()))
     }
