@@ -4,7 +4,7 @@
 //!
 //! Stamps keep a write from executing twice after its token is forgotten (I8). A stamp is a log index that
 //! was applied before the write was first sent, so every attempt is applied at a higher index. A token
-//! records the last index at which it was used with a stamp, and the *horizon* is the highest index of a
+//! records an index above every stamp that it was used with, and the *horizon* is the highest index of a
 //! forgotten token. An unknown token whose stamp is at or above the horizon has therefore never been used
 //! since the stamp was issued. With a lower stamp it may have been, and the write is rejected.
 
@@ -58,6 +58,8 @@ pub(super) fn carry_out_once(
     // The replicated clock never goes back, whichever node's clock proposed.
     book.clock = book.clock.max(idempotency.proposed_at_ms);
     book.clear_expired(session)?;
+    let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
+    let expires_at = book.clock.saturating_add(lifetime);
 
     let fingerprint = context.proposal.fingerprint();
     let name = Bytes::from([&[TOKEN], idempotency.token.as_ref()].concat());
@@ -66,9 +68,18 @@ pub(super) fn carry_out_once(
             Token::decode(stored).map_err(|source| corrupt("a remembered idempotency key", source))?;
         let key = expiry_key(known.expires_at, &idempotency.token);
         if known.expires_at > book.clock {
-            // This attempt's stamp may be newer than the first use, and another attempt may still carry it.
-            if let Some(last_use) = last_use {
-                session.dedup_put(key, last_use);
+            if let Some((stamp, last_use)) = idempotency.stamp.zip(last_use)
+                && !is_used_after(session, &key, stamp)?
+            {
+                // Another attempt may still carry this newer stamp. The token lives a full lifetime from
+                // now: if it were forgotten sooner, the horizon would overtake other clients' fresh stamps.
+                let expires_at = expires_at.max(known.expires_at);
+                session.dedup_delete(key);
+                session.dedup_put(expiry_key(expires_at, &idempotency.token), last_use);
+                session.dedup_put(
+                    name,
+                    Token { expires_at, outcome: known.outcome.clone(), ..known }.encode().into(),
+                );
             }
             book.save(session);
             return Ok(if known.fingerprint == fingerprint {
@@ -106,8 +117,6 @@ pub(super) fn carry_out_once(
         book.save(session);
         return Ok(outcome);
     }
-    let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
-    let expires_at = book.clock.saturating_add(lifetime);
     let is_small = !room.used_more_than(REMEMBERED_ROOM) && outcome.encode().len() <= MAX_REMEMBERED_BYTES;
     let kept = if is_small {
         outcome.clone()
@@ -121,6 +130,12 @@ pub(super) fn carry_out_once(
     book.count += 1;
     book.save(session);
     Ok(outcome)
+}
+
+/// Returns whether the token with the expiry entry `key` records a use after `stamp` was issued.
+fn is_used_after(session: &WriteSession<'_>, key: &[u8], stamp: u64) -> Result<bool, StorageError> {
+    let last_use = session.dedup_get(key)?.filter(|stored| !stored.is_empty());
+    Ok(last_use.map(read_index).transpose()? > Some(stamp))
 }
 
 /// Returns the horizon; zero until a token that was used with a stamp is forgotten.

@@ -98,6 +98,20 @@ fn duplicate_is_rejected_when_its_expired_key_is_not_cleared_yet() {
 }
 
 #[test]
+fn replay_just_before_expiry_does_not_invalidate_other_clients_stamps() {
+    for renews_stamp in [false, true] {
+        let mut log = Log::new();
+        let first = log.stamped("t", Command::put("k", "v"));
+        log.run(&first);
+        log.now += LIFETIME - 1;
+        let other = log.stamped("u", Command::put("other", "v"));
+        log.run(&if renews_stamp { with_stamp(log.applied, first) } else { first });
+        log.now += 1;
+        assert_eq!(log.run(&other), set(true, 1));
+    }
+}
+
+#[test]
 fn duplicate_is_rejected_after_its_key_was_evicted() {
     let mut log = Log::new();
     let first = log.stamped("t", Command::put("k", "first"));
