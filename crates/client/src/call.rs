@@ -40,13 +40,14 @@ const ERROR_CODE: HeaderName = HeaderName::from_static("x-kvorum-error");
 /// Lets the cluster recognise a write that it has carried out already.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const LONGEST_IDEMPOTENCY_KEY: usize = 256;
-/// Separates a generated key from its stamp in [`Error::OutcomeUnknown`], so that a later call keeps both.
-const STAMP_SEPARATOR: &str = ".stamp-";
+/// Separates a key from its stamp in [`Error::OutcomeUnknown`], so that a later call keeps both. It is long
+/// enough not to occur in a caller's own key.
+const STAMP_SEPARATOR: &str = ".kvorum-stamp-";
 
 /// The error codes of a retry that also hold for an earlier, ambiguous attempt: the cluster remembers them
 /// under the idempotency key, or returns them for every attempt. After any other, that attempt may still
 /// execute.
-const CONCLUSIVE: [&str; 17] = [
+const CONCLUSIVE: [&str; 16] = [
     "answer_lost",
     "auth_not_enabled",
     "compacted",
@@ -63,8 +64,6 @@ const CONCLUSIVE: [&str; 17] = [
     "role_not_found",
     "role_not_granted",
     "user_not_found",
-    // The write was executed, and its cleanup is still running.
-    "timeout",
 ];
 
 /// The effect of a call, which decides whether it may be carried out twice.
@@ -96,17 +95,6 @@ impl Effect {
     }
 }
 
-/// What [`Error::OutcomeUnknown`] tells the caller of a write's idempotency key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum KeyReport {
-    /// Nothing: the method takes no key.
-    Nothing,
-    /// The key as the caller chose it.
-    Key,
-    /// The generated key with its stamp.
-    KeyAndStamp,
-}
-
 /// A request, ready for any endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
@@ -116,14 +104,15 @@ pub(crate) struct Call {
     body: Bytes,
     effect: Effect,
     field: Field,
-    key_report: KeyReport,
+    /// Whether the caller can retry with the key that [`Error::OutcomeUnknown`] reports.
+    reports_key: bool,
 }
 
 impl Call {
     /// `path` begins with a slash and holds the query, percent-encoded.
     pub(crate) fn new(method: Method, path: impl Into<String>, effect: Effect) -> Self {
-        let (headers, body, key_report) = (HeaderMap::new(), Bytes::new(), KeyReport::Nothing);
-        Self { method, path: path.into(), headers, body, effect, field: Field::Data, key_report }
+        let (headers, body) = (HeaderMap::new(), Bytes::new());
+        Self { method, path: path.into(), headers, body, effect, field: Field::Data, reports_key: false }
     }
 
     /// Returns a write with a new idempotency key, for a method whose caller can't supply one.
@@ -139,7 +128,7 @@ impl Call {
     /// `InvalidInput` if `key` can't be sent.
     pub(crate) fn with_key(method: Method, path: String, key: Option<&str>) -> Result<Self, Error> {
         let Some(key) = key else {
-            return Ok(Self { key_report: KeyReport::KeyAndStamp, ..Self::keyed(method, path) });
+            return Ok(Self { reports_key: true, ..Self::keyed(method, path) });
         };
         let value = |text: &str| {
             let fits = (1..=LONGEST_IDEMPOTENCY_KEY).contains(&text.len()) && text.trim() == text;
@@ -149,12 +138,10 @@ impl Call {
                 ))
             })
         };
-        let call = Self::new(method, path, Effect::KeyedWrite);
-        Ok(match key.split_once(STAMP_SEPARATOR) {
-            None => Self { key_report: KeyReport::Key, ..call }.header(IDEMPOTENCY_KEY, value(key)?),
-            Some((key, stamp)) => Self { key_report: KeyReport::KeyAndStamp, ..call }
-                .header(IDEMPOTENCY_KEY, value(key)?)
-                .header(STAMP, value(stamp)?),
+        let call = Self { reports_key: true, ..Self::new(method, path, Effect::KeyedWrite) };
+        Ok(match key.rsplit_once(STAMP_SEPARATOR) {
+            None => call.header(IDEMPOTENCY_KEY, value(key)?),
+            Some((key, stamp)) => call.header(IDEMPOTENCY_KEY, value(key)?).header(STAMP, value(stamp)?),
         })
     }
 
@@ -169,12 +156,8 @@ impl Call {
     /// Returns the key with which the caller may retry the write in another call.
     fn reported_key(&self) -> Option<String> {
         let text = |name| self.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        let key = text(IDEMPOTENCY_KEY)?;
-        match (self.key_report, text(STAMP)) {
-            (KeyReport::Nothing, _) => None,
-            (KeyReport::KeyAndStamp, Some(stamp)) => Some(format!("{key}{STAMP_SEPARATOR}{stamp}")),
-            (KeyReport::Key | KeyReport::KeyAndStamp, _) => Some(key.to_owned()),
-        }
+        let key = text(IDEMPOTENCY_KEY).filter(|_| self.reports_key)?;
+        Some(text(STAMP).map_or_else(|| key.to_owned(), |stamp| format!("{key}{STAMP_SEPARATOR}{stamp}")))
     }
 
     fn may_repeat_when_lost(&self) -> bool {

@@ -53,8 +53,8 @@ pub struct PutOptions {
     pub condition: Option<Condition>,
     /// A token of 1 to 256 visible ASCII bytes, unique to this write, that lets it be repeated without being
     /// applied twice. The client makes one unless it is given; give one to repeat a write across calls.
-    /// A key of your own is recognised for the nodes' `idempotency_ttl_ms`. A generated one from
-    /// [`Error::OutcomeUnknown`] includes its stamp, behind `.stamp-`, and never applies twice.
+    /// A key is recognised for the nodes' `idempotency_ttl_ms`. The one in [`Error::OutcomeUnknown`] also
+    /// carries the write's stamp, after `.kvorum-stamp-`, and never applies twice.
     pub idempotency_key: Option<String>,
     /// The lease to attach the key to.
     pub lease: Option<i64>,

@@ -341,3 +341,13 @@ async fn a_token_that_one_node_has_forgotten_is_shown_to_the_others() {
     let error = client(&[forgetful.addr(), &nobody()], LONG).put("k", "v").await.unwrap_err();
     assert_eq!((error.code(), forgetful.requests().len()), ("invalid_token", 2));
 }
+
+#[tokio::test]
+async fn timeout_of_a_retry_is_an_unknown_outcome_with_the_callers_key_and_its_stamp() {
+    let node = Scripted::steps([Step::Close, Step::error(504, "timeout")]).await;
+    let options = PutOptions { idempotency_key: Some("job.stamp-7".to_owned()), ..PutOptions::default() };
+    let error = client(&[node.addr()], SHORT).put_with("k", "v", options).await.unwrap_err();
+    let Error::OutcomeUnknown { idempotency_key, .. } = error else { panic!("{error:?}") };
+    assert_eq!(idempotency_key.as_deref(), Some("job.stamp-7.kvorum-stamp-scripted"));
+    assert_eq!(node.requests()[0].header("idempotency-key"), Some("job.stamp-7"));
+}
