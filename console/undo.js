@@ -201,8 +201,10 @@ async function deletedSince(rows, prefix, after, before, signal) {
 
 const latest = (signal) => must(get('/v1/changes?before=1', { signal }));
 
-// isLeased gives whether the undo of a row would create, delete or replace a key with a lease, such as a place in a lock's queue.
-const isLeased = ({ old, then }) => old?.create_revision !== then?.create_revision && Boolean(old?.lease || then?.lease);
+// isLeased gives whether the undo of a row could change who holds a lock: it would create, delete or replace a key with a
+// lease, or take a key from its present lease.
+const isLeased = ({ old, then }) => Boolean(then?.lease && then.lease !== old?.lease)
+  || (old?.create_revision !== then?.create_revision && Boolean(old?.lease || then?.lease));
 // queuePosition gives the original create revision of a leased key that would be created, or else 0.
 const queuePosition = ({ old, then }) => (!then && old.lease ? old.create_revision : 0);
 

@@ -186,6 +186,24 @@ async fn leased_keys_are_skipped_unless_asked_for_and_then_keep_their_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_that_another_lease_has_claimed_stays_with_its_holder() {
+    let cluster = Builder::new().form(1).await;
+    let cli = Cli::of(&cluster);
+    let (former, holder) = (cli.ok(&["lease", "grant", "1h"]).await, cli.ok(&["lease", "grant", "1h"]).await);
+    cli.ok(&["put", "p/free", ""]).await;
+    cli.ok(&["put", "p/leader", "a", "--lease", former.trim()]).await;
+    let since = cluster.settle().await.revision.to_string();
+    for key in ["p/free", "p/leader"] {
+        cli.ok(&["put", key, "b", "--lease", holder.trim()]).await;
+    }
+    let told = cli.ok(&["undo", "p/", "--since", &since, "--yes"]).await;
+    for key in ["p/free", "p/leader"] {
+        assert!(told.contains(&format!("! {key}\t")), "{told}");
+        assert_eq!(cluster.get(1, key, "linearizable").await.as_deref(), Some("b"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn until_respects_a_later_put_followed_by_a_delete() {
     let cluster = Builder::new().form(1).await;
     let cli = Cli::of(&cluster);

@@ -6,7 +6,8 @@
 //!
 //! A leased key stands for a running program, not for data: it may be a place in a lock's queue. Restoring a
 //! released one takes the lock for a program that has not asked for it, and deleting a held one hands the
-//! lock to a second program. So by default an undo neither creates nor deletes a leased key.
+//! lock to a second program. So by default an undo neither creates nor deletes a leased key, and takes
+//! no key from its lease.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -217,7 +218,7 @@ impl Choice<'_> {
             } else if has_lost_lease && !wish.ended_leases {
                 self.skipped.ended.add(difference.key.clone());
                 batch.leased.push(difference);
-            } else if difference.changes_leased_key_existence() && !wish.include_leased {
+            } else if difference.changes_lease_holder() && !wish.include_leased {
                 self.skipped.leased.add(difference.key.clone());
                 batch.leased.push(difference);
             } else {

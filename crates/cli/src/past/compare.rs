@@ -30,12 +30,14 @@ impl Difference {
         is_same(self.from.as_ref(), self.to.as_ref())
     }
 
-    /// Returns whether going to `to` would create, delete or replace a leased key, as opposed to changing
-    /// the value of one that has existed all along.
-    pub(super) fn changes_leased_key_existence(&self) -> bool {
+    /// Returns whether going to `to` could change who holds a lock: it would create, delete or replace a leased
+    /// key, or take a key from its present lease. A change of the value alone does not.
+    pub(super) fn changes_lease_holder(&self) -> bool {
         let created = |item: Option<&Item>| item.map(|item| item.create_revision);
-        created(self.from.as_ref()) != created(self.to.as_ref())
-            && self.from.iter().chain(&self.to).any(|item| item.lease.is_some())
+        let (now, past) =
+            (self.from.as_ref().and_then(|item| item.lease), self.to.as_ref().and_then(|item| item.lease));
+        let is_other_key = created(self.from.as_ref()) != created(self.to.as_ref());
+        (now.is_some() && now != past) || (is_other_key && now.or(past).is_some())
     }
 
     /// Returns the original create revision if going to `to` would create a key that had a lease. Locks and

@@ -411,7 +411,7 @@ async fn a_key_whose_lease_has_ended_is_left_alone_and_named_before_anything_is_
         let (node, mut captured) = (node.await, Captured::default());
         let exit = captured.run(&node, &["undo", "", "--since", "5", "--yes"]).await;
         assert_eq!(exit, if ends_late { Exit::ConditionFailed } else { Exit::Done }, "{}", captured.err());
-        assert_eq!(captured.out().contains("back for good): b\nput back 1 key"), !ends_late);
+        assert_eq!(captured.out().contains("never released): b\nput back 1 key"), !ends_late);
         let write = writes(&node).pop().unwrap();
         assert!(write.contains("gone") && !write.contains("old"), "{write}");
     }

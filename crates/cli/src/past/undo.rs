@@ -65,7 +65,7 @@ pub struct UndoArgs {
     /// Also restore deleted keys whose lease is alive, such as released locks; with --exact, delete new ones
     #[arg(long)]
     include_leased: bool,
-    /// As --include-leased, and also restore keys whose lease has ended; they have none then, and stay
+    /// Like --include-leased, but also restore keys whose lease has ended. These keys never expire
     #[arg(long)]
     ended_leases: bool,
     /// Only show what would change
@@ -239,7 +239,10 @@ async fn show(
         for (keys, why) in [
             (&skipped.newer, newer),
             (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
-            (&skipped.ended, "their lease has ended (--ended-leases brings them back for good)"),
+            (
+                &skipped.ended,
+                "their lease has ended (--ended-leases restores them, and a restored lock is never released)",
+            ),
         ] {
             if keys.count > 0 {
                 io.line(&format!("left alone, {why}: {keys}"))?;
