@@ -29,17 +29,17 @@ pub(super) struct Site {
 
 impl Site {
     /// Opens it with connections of its own: they belong to the runtime that has made them, and are as slow
-    /// as that. A folder that is missing is made only if that is wanted: it may be on a disk that is away.
+    /// as that. It never creates a missing directory, whose disk may be unmounted.
     ///
     /// # Errors
     /// When there can be no such target, or it is missing.
-    pub(super) async fn open(&self, makes_folder: bool) -> Result<Archive, ArchiveError> {
+    pub(super) async fn open(&self) -> Result<Archive, ArchiveError> {
         let Self { config, cluster_id } = self.clone();
         let location = config.redacted_target();
         // A folder on another machine may not answer, and the system's authorities are read from files.
         let opening = tasks::spawn_blocking(move || {
             Target::normalize(&config.target)?;
-            if !makes_folder && !Target::is_target(&config.target) {
+            if !Target::is_target(&config.target) {
                 let reason = "there is no such folder; is its disk mounted?".to_owned();
                 return Err(ArchiveError::Location { location: config.redacted_target(), reason });
             }
@@ -161,7 +161,7 @@ struct Seen {
 impl Seen {
     async fn of(site: &Site) -> Self {
         let text = |error: ArchiveError| error.to_string();
-        match site.open(false).await {
+        match site.open().await {
             Ok(archive) => Self {
                 survey: archive.survey().await.map_err(text),
                 last_check: archive.last_check().await.map_err(text),

@@ -113,7 +113,7 @@ impl Tester {
 
     /// Makes the test of the day, unless somebody has begun it; false if there is nothing to restore.
     async fn test(&self) -> Result<bool, ArchiveError> {
-        let archive = self.trial.site.open(true).await?;
+        let archive = self.trial.site.open().await?;
         let Some(newest) = archive.bases().await?.pop() else { return Ok(false) };
         // Nodes get a key one after the other, and the first sealed copy comes with a leader that has it.
         let is_unsealed = matches!(archive.check_seal(&newest).await, Err(ArchiveError::Unsealed { .. }));

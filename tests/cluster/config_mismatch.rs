@@ -223,3 +223,14 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     shown += &[cluster.node(1).log(), cluster.node(2).log()].concat();
     assert!(!shown.contains("hunter2") && !shown.contains("5e5e5e"), "{shown}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_status_fails_at_a_node_that_cannot_ask_the_others() {
+    let mut cluster = Builder::new().form(2).await;
+    cluster.node(2).kill();
+    eventually("backup status fails", async || match Cli::of(&cluster).code(&["backup", "status"]).await {
+        Some(1) => Ok(()),
+        code => Err(format!("{code:?}")),
+    })
+    .await;
+}

@@ -98,7 +98,7 @@ test('without a majority a user logs in, and every screen shows what the node ha
     }
     assert.deepEqual(await faults(page), []);
     for (const [place, words] of Object.entries({ history: 'sessions/last-cleanup', live: 'See what changed in the last hour',
-      backups: 'There is no archive', load: 'config/checkout/', cluster: 'Node 1 was not ready · No figures from nodes 2, 3' })) {
+      backups: 'learn whether other nodes have backup_to', load: 'config/checkout/', cluster: 'Node 1 was not ready · No figures from nodes 2, 3' })) {
       await go(page, `#/${place}`);
       await sees(page, words);
     }

@@ -116,7 +116,7 @@ impl Trial {
     async fn replay(&self, scratch: &Scratch<'_>, store: &Path) -> Result<Replayed, String> {
         let mut attempt = 1;
         loop {
-            let archive = self.site.open(true).await.map_err(text)?;
+            let archive = self.site.open().await.map_err(text)?;
             let outcome = match self.trace(&archive).await {
                 Ok(()) => replay(&archive, Until::Newest, store, &OPTIONS).await,
                 Err(error) => Err(error.into()),

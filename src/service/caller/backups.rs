@@ -10,7 +10,6 @@ use crate::backups::status::BackupStatus;
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
-use crate::members::config_check::BACKUP_TO;
 use crate::service::config_monitor::Round;
 
 /// A place for a backup that is to be made.
@@ -46,10 +45,12 @@ impl Caller {
         };
         let (mut status, round) = tokio::join!(service.backups.backup_status(self.patience()), checking);
         let Round { check, leader, .. } = round?;
-        let is_wanted = status.target.is_some() || check.mismatches.iter().any(|it| it.setting == BACKUP_TO);
-        let no_leader = (is_wanted && leader.is_none()).then(|| {
+        // Also on a node without `backup_to`: it cannot know what the unreachable members have.
+        let no_leader = leader.is_none().then(|| {
             let id = service.node.id();
-            format!("only the leader archives, and node {id} cannot reach one; see `kvorum status`")
+            let doubt =
+                if status.target.is_none() { " or learn whether other nodes have backup_to" } else { "" };
+            format!("only the leader archives, and node {id} cannot reach one{doubt}; see `kvorum status`")
         });
         let fault = check.backup_faults.first().map(|it| format!("node {}: {}", it.node_id, it.message));
         status.fault = status.fault.or(fault);

@@ -78,7 +78,7 @@ fn tell(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io<'_>) -> R
 /// The same for people.
 fn lines(status: &ArchiveStatus) -> Vec<String> {
     let Some(target) = &status.target else {
-        if status.mismatches.iter().any(affects_backup) {
+        if status.stopped.is_some() || status.mismatches.iter().any(affects_backup) {
             return vec!["this node has no backup_to; ask another node what can be restored".to_owned()];
         }
         return vec!["there is no archive; start the nodes with --backup-to TARGET to have one".to_owned()];
