@@ -160,7 +160,9 @@ fn consequence(setting: &str) -> &'static str {
         "backup_key_file" => "a leader cannot continue an archive that is encrypted with another key",
         "backup_keep_days" => "a leader with a shorter retention deletes older backups",
         "auto_compaction_retention" => "a leader with a shorter retention compacts older history",
-        "quota_bytes" => "the smallest quota stops writes for the whole cluster",
+        "quota_bytes" => {
+            "writes stop for the whole cluster when any node reaches its quota (0 means no quota)"
+        }
         "auth_token" | "idempotency_ttl_ms" => "clients see different behavior on different nodes",
         _ => "the leader's value applies",
     }

@@ -269,8 +269,7 @@ impl Objects {
     /// The same, with the reason in words.
     pub(crate) fn refused(&self, action: &'static str, name: &str, reason: String) -> ArchiveError {
         let remedy = if self.folder.is_some() {
-            "see whether the folder can be written here, and whether its disk has room and its file system \
-             hard links"
+            "check that the directory is mounted and writable, has free space, and supports hard links"
         } else {
             "see whether the bucket can be reached from here, and whether the credentials (AWS_…, or the \
              role of the machine) may list, read, write and remove there"

@@ -212,7 +212,9 @@ impl Opener {
         };
         let (key, proof) = key.derive(&salt);
         if rest != proof {
-            return Err(Fault::Sealed("it is sealed with another key; name the file with that one"));
+            return Err(Fault::Sealed(
+                "it is encrypted with another key; use the key file that the archive was written with",
+            ));
         }
         Ok(Form::Sealed(Box::new(key)))
     }

@@ -129,7 +129,7 @@ pub enum Command {
     /// Move revisions past any that clients remember, after a restore
     #[command(after_help = bump::HELP)]
     BumpRevision(Box<BumpArgs>),
-    /// Write all keys and values out as JSON lines
+    /// Write all keys and values, except locks, as JSON lines
     #[command(after_help = export::HELP)]
     Export(Box<ExportArgs>),
     /// Set keys from JSON lines, or from a snapshot of etcd

@@ -197,7 +197,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     let fresh = overview.nodes.iter().all(|node| !node.reachable || node.role == "uninitialized");
     Err(if fresh {
         Failure::new(Exit::Unavailable, "uninitialized", "the nodes that answer belong to no cluster yet")
-            .hint("form one with `kvorum init`")
+            .hint("to join a cluster, check --join and the nodes' logs; to create one, run `kvorum init`")
     } else {
         Failure::new(Exit::Unavailable, "unavailable", "no leader is confirmed")
             .hint("a majority of the voters must be running and reach each other")
