@@ -632,11 +632,18 @@ impl Caller {
         self.ask_until(self.deadline(), request).await
     }
 
-    /// The same, with a time until which it must be known who asks.
-    pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
+    /// Waits until a node that starts with authentication on knows its users, unless the caller has the
+    /// cluster secret. The error tells an unauthenticated client nothing about other nodes.
+    async fn await_root(&self, deadline: Deadline) -> Result<(), Error> {
         if self.service.node.awaits_root() && !self.shown.as_ref().is_some_and(|shown| shown.is_secret) {
             Box::pin(self.service.await_root(deadline)).await?;
         }
+        Ok(())
+    }
+
+    /// Like [`Self::ask`], with a deadline by which the caller must be authenticated.
+    pub(super) async fn ask_until(&self, deadline: Deadline, request: Request<'_>) -> Result<Author, Error> {
+        self.await_root(deadline).await?;
         loop {
             // Before the caller proves who it is: while authentication is off, nobody has to.
             let was_on = self.service.node.store.rules().is_enabled();

@@ -63,7 +63,9 @@ impl Caller {
             return Ok(Some(stamp));
         }
         // A node that is catching up may not have applied the feature level yet.
-        self.catch_up(Consistency::Linearizable, self.deadline()).await?;
+        let deadline = self.deadline();
+        self.await_root(deadline).await?;
+        self.catch_up(Consistency::Linearizable, deadline).await?;
         Ok(self.service.stamp())
     }
 
