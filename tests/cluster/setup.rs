@@ -45,7 +45,7 @@ async fn the_folders_start_a_cluster_that_is_closed_from_its_first_moment_and_ta
         }
     };
     // Users are made by etcd's API, which has its own words.
-    refused_with(["has no cluster yet", "has no cluster yet", "no leader"]).await;
+    refused_with(["has no cluster yet", "has no data until its cluster has formed", "no leader"]).await;
     running.extend(["kv2", "kv3"].map(|name| start(&operator, line("kvorum serve "), name)));
     refused_with(["--user"; 3]).await;
 
