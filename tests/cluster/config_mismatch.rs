@@ -175,10 +175,13 @@ async fn backup_status_fails_at_every_node_while_target_or_leader_is_lost() {
     });
     let mut cluster = builder.form(3).await;
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
+    // The daily test restore starts about 10 s after startup. If it overlapped with the outage, it would
+    // fail, and `backup status` would report that until the next one.
+    until_backup_status(&cluster, &[1, 2, 3], 0, ", good: ").await;
 
     fs::rename(&target, &away).unwrap();
     until_backup_status(&cluster, &[1, 2, 3], 1, "is the leader and cannot archive").await;
-    // A test restore may have created the directory again.
+    // A node that lists the archive may have created the directory again.
     let _ = fs::remove_dir_all(&target);
     fs::rename(&away, &target).unwrap();
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
