@@ -14,7 +14,7 @@
 #   ./torture.sh --help                       everything else
 #
 # The verdict is printed last; a run that found a broken promise ends with 1.
-# docs/reliability.md explains what is promised and how it is checked.
+# docs/design/reliability.md explains what is promised and how it is checked.
 set -euo pipefail
 
 # shellcheck source=scripts/lib.sh

@@ -186,7 +186,7 @@ data_outlives_it() {
         [ ! -e /var/lib/kvorum ]'
 }
 
-# A program that is there already keeps its name, until it is moved aside as docs/packages.md says.
+# A program that is there already keeps its name, until it is moved aside as docs/getting-started/install.md says.
 etcd_keeps_its_name() {
     # shellcheck disable=SC2016  # the variables of the inner shell
     in_a_copy '

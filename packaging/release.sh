@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes everything that a release publishes, in a new FOLDER. docs/packages.md lists the files.
+# Makes everything that a release publishes, in a new FOLDER. docs/getting-started/install.md lists the files.
 #
 #   packaging/release.sh --maintainer 'NAME <ADDRESS>' [--binary FILE] [--arm64-binary FILE] [--fast] FOLDER
 #

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# An upgrade node by node, as docs/operations.md has it, while clients write and watch: no write is lost, none
+# An upgrade node by node, as docs/how-to/operations.md has it, while clients write and watch: no write is lost, none
 # happens twice, and watches tell of each once. Before it is done, upgraded nodes go back to the earlier release.
 #
 #   packaging/upgrade.sh OLD NEW [--keep]

@@ -39,7 +39,7 @@ pub enum StorageError {
     },
     /// The Raft log lost something that was synced, and what came after it is there.
     #[error(
-        "the log is damaged: {path} at byte {at}: {why}; starting without what is lost could lose acknowledged writes; see docs/emergency.md, \"A damaged log or state\"",
+        "the log is damaged: {path} at byte {at}: {why}; starting without what is lost could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"A damaged log or state\"",
         path = path.display()
     )]
     DamagedLog {
@@ -52,7 +52,7 @@ pub enum StorageError {
     },
     /// The Raft log ends before what was applied from it.
     #[error(
-        "the log lost its end: it ends at {last}, and entries up to {applied} were applied; starting with it could lose acknowledged writes; see docs/emergency.md, \"A damaged log or state\""
+        "the log lost its end: it ends at {last}, and entries up to {applied} were applied; starting with it could lose acknowledged writes; see docs/how-to/disaster-recovery.md, \"A damaged log or state\""
     )]
     LogBehindState {
         /// Where the log ends.

@@ -1,4 +1,4 @@
-// The cluster at a glance, and for each trouble the command that helps, as docs/emergency.md has it.
+// The cluster at a glance, and for each trouble the command that helps, as docs/how-to/disaster-recovery.md has it.
 
 import { everywhere, get, originOf, poll, session, votesOf } from '../api.js';
 import { lineChart } from '../chart.js';

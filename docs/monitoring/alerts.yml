@@ -4,7 +4,7 @@
 # the HTTP port of every node.
 #
 # Each runbook_url points to the manual as the Debian package installs it. "Alerts" in
-# docs/monitoring.md has the command that points them to your own copy.
+# docs/how-to/monitoring.md has the command that points them to your own copy.
 #
 # critical: the cluster is not doing its work, or soon won't be; wake somebody up.
 # warning:  it is working, and somebody should take a look during the day.
@@ -23,7 +23,7 @@ groups:
           description: >-
             No node of {{ $labels.job }} answers writes or linearizable reads. A majority of the voters
             must be running and able to reach each other: `kvorum status` names the missing ones.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
 
       - alert: KvorumNoFailureToSpare
         expr: |
@@ -37,7 +37,7 @@ groups:
           description: >-
             Only {{ $value }} voters are ready, which is just a majority. `kvorum status` names the
             others: start or replace them, and restart nothing else until then.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnofailuretospare
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnofailuretospare
 
       - alert: KvorumWritesRefused
         expr: max by (job) (kvorum_alarms) > 0
@@ -49,7 +49,7 @@ groups:
           description: >-
             An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads and
             writes. `kvorum status` names the alarm and the member.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesrefused
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrefused
 
       - alert: KvorumWritesFail
         expr: |
@@ -63,7 +63,7 @@ groups:
           description: >-
             The writes were valid, but the cluster did not carry them out or does not know whether it
             did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesfail
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfail
 
       - alert: KvorumDataDamaged
         expr: max by (job, instance) (kvorum_data_damaged > 0 or kvorum_data_differs > 0)
@@ -75,7 +75,7 @@ groups:
           description: >-
             A node's data is damaged and can't be repaired automatically, or members hold different data
             and no majority says which is right. `kvorum status` names the node and the obstacle.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatadamaged
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatadamaged
 
       - alert: KvorumDataRebuilt
         expr: time() - (kvorum_data_rebuilt_timestamp_seconds > 0) < 86400
@@ -86,7 +86,7 @@ groups:
           description: >-
             It found the damage itself and has been repaired. The next time may be worse: check the disk
             and the memory of that machine.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatarebuilt
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarebuilt
 
       - alert: KvorumNodeDown
         expr: up{job=~"kvorum.*"} == 0
@@ -98,7 +98,7 @@ groups:
           description: >-
             It can't be scraped. The cluster survives fewer failures until it is back. Read the end of
             its log, and replace it if its disk is lost.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodedown
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodedown
 
       - alert: KvorumNodeNotReady
         expr: kvorum_ready == 0
@@ -110,7 +110,7 @@ groups:
           description: >-
             It is cut off from the leader, was removed from the cluster, or can't catch up. `GET /ready`
             on the node says which.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodenotready
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodenotready
 
       - alert: KvorumRestarts
         expr: changes(process_start_time_seconds{job=~"kvorum.*"}[30m]) > 2
@@ -121,7 +121,7 @@ groups:
           description: >-
             Something keeps stopping it. The last lines of its log before each start say what; if there
             are none, check whether the system ran out of memory.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumrestarts
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumrestarts
 
       - alert: KvorumLeaderChanges
         expr: max by (job) (increase(kvorum_raft_leader_changes_total[15m])) >= 4
@@ -133,7 +133,7 @@ groups:
           description: >-
             {{ $value | humanize }} leaders in 15 minutes. Writes wait during each election. Slow disks,
             a slow or lossy network and busy machines all make a leader look dead.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumleaderchanges
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
       - alert: KvorumSlowDisk
         expr: |
@@ -147,7 +147,7 @@ groups:
             One log sync in a hundred takes longer than {{ $value | humanizeDuration }}. Every write
             waits for syncs on a majority, and a slow leader loses its leadership. Look for other
             programs that write to the same disk.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowdisk
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowdisk
 
       - alert: KvorumSlowWrites
         expr: |
@@ -160,7 +160,7 @@ groups:
           description: >-
             One write in a hundred takes longer than {{ $value | humanizeDuration }}. The dashboard
             shows where the time goes: log syncs, round trips between nodes, or applying.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowwrites
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowwrites
 
       - alert: KvorumSlowNetwork
         expr: |
@@ -174,7 +174,7 @@ groups:
             One heartbeat in a hundred from {{ $labels.instance }} to node {{ $labels.peer }} takes
             longer than {{ $value | humanizeDuration }}. If they are far apart on purpose, raise the
             heartbeat interval, the election timeouts and this limit.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslownetwork
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
       - alert: KvorumDiskNearlyFull
         expr: kvorum_disk_free_bytes < 2 * kvorum_disk_reserve_bytes
@@ -186,7 +186,7 @@ groups:
           description: >-
             Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
             writes that add data. Delete and compact, or enlarge the disk.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdisknearlyfull
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
 
       - alert: KvorumDiskFills
         expr: predict_linear(kvorum_disk_free_bytes[6h], 86400) < kvorum_disk_reserve_bytes
@@ -199,7 +199,7 @@ groups:
             At this rate it reaches its reserve within a day, and the cluster then refuses writes that
             add data. Compact old revisions, keep less history (auto_compaction_retention), delete keys,
             or enlarge the disk. All nodes hold the same data.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdiskfills
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfills
 
       - alert: KvorumConnectionsRefused
         expr: increase(kvorum_connections_refused_total[5m]) > 0
@@ -211,7 +211,7 @@ groups:
           description: >-
             Clients have used up the connections that the limit on open files allows. Raise `ulimit -n`,
             or find the clients that open connections and do not use them.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconnectionsrefused
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrefused
 
       - alert: KvorumOverloaded
         expr: |
@@ -226,7 +226,7 @@ groups:
             "share", one caller asks for most, and the refusals name it; with "time", writes arrive
             faster than they are answered; with "places", there are very many callers. The manual lists
             all of them under "Overload".
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumoverloaded
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
       - alert: KvorumCertificateEnds
         expr: min by (job, instance, party, owner) (kvorum_tls_certificate_expiry_seconds) < 14 * 86400
@@ -239,7 +239,7 @@ groups:
             The {{ $labels.owner }} certificate for {{ $labels.party }} expires in
             {{ $value | humanizeDuration }}, and nobody connects to the node after that. Replace the
             file: the node picks it up without a restart.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumcertificateends
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateends
 
       - alert: KvorumConfigMismatch
         expr: max by (job, setting, values) (kvorum_config_mismatch) > 0
@@ -251,7 +251,7 @@ groups:
           description: >-
             {{ $labels.setting }} is {{ $labels.values }}. Set the same value on all nodes, and restart
             the changed nodes one at a time. `kvorum status` says what is at risk.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconfigmismatch
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
 
       - alert: KvorumBackupStopped
         expr: max by (job) (kvorum_backup_stopped) > 0
@@ -263,7 +263,7 @@ groups:
           description: >-
             The leader has no backup_to or cannot write to the archive, so new writes are not backed up.
             `kvorum backup status` names the node and the cause.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupstopped
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
       - alert: KvorumBackupLate
         expr: min by (job) (kvorum_backup_lag_seconds) > 300
@@ -275,7 +275,7 @@ groups:
           description: >-
             The writes of the last {{ $value | humanizeDuration }} are not archived yet, and would be
             lost with the cluster. `kvorum backup status` says why, and what to do.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackuplate
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
       - alert: KvorumBackupFault
         expr: max by (job) (kvorum_backup_fault) > 0
@@ -287,7 +287,7 @@ groups:
           description: >-
             The target doesn't work as it should, or another cluster with the same id archives there.
             This won't clear by itself. `kvorum backup status` says what to do.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupfault
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupfault
 
       - alert: KvorumBackupUnproven
         expr: |
@@ -302,4 +302,4 @@ groups:
             The last test restore failed, or there has been none for two days, so the archive may be
             useless. `kvorum backup status` says which. Take backups with `kvorum backup create` until
             it is fixed.
-          runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Feeds every parser what nobody means. See docs/fuzzing.md.
+# Feeds every parser what nobody means. See docs/design/fuzzing.md.
 set -euo pipefail
 
 usage() {

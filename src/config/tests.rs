@@ -13,7 +13,7 @@ use super::raft::rafts_share;
 use super::*;
 
 const SAMPLE: &str = include_str!("../../config/kvorum.toml");
-const MANUAL: &str = include_str!("../../docs/configuration.md");
+const MANUAL: &str = include_str!("../../docs/reference/configuration.md");
 
 fn command() -> Command {
     ServeArgs::augment_args(Command::new("serve"))

@@ -1,7 +1,7 @@
 //! The bounds by which a node refuses calls for the sake of others.
 //!
 //! Each has one name, which stands in the error, in the metric `calls_refused_total` and in the table of
-//! `docs/operations.md`, "Overload".
+//! `docs/how-to/operations.md`, "Overload".
 
 /// A bound that may refuse a call. The call was not carried out then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn a_bound_has_one_name_in_the_error_the_metric_and_the_manual() {
         let refusals = Refusals::new(7);
-        let manual = include_str!("../../docs/operations.md");
+        let manual = include_str!("../../docs/how-to/operations.md");
         let (_, table) = manual.split_once("| bound | it means | do |\n| --- | --- | --- |\n").unwrap();
         let rows = table.lines().map_while(|row| row.split('`').nth(1));
         assert_eq!(rows.collect::<Vec<_>>(), Bound::ALL.map(Bound::name));

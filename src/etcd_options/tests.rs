@@ -7,7 +7,7 @@ use super::*;
 use crate::config::{Config, JoinAs, KeptHistory, ListenAddr, LogFormat, Options, TlsIdentity};
 use crate::telemetry::Output;
 
-const MANUAL: &str = include_str!("../../docs/etcd.md");
+const MANUAL: &str = include_str!("../../docs/reference/etcd-compatibility.md");
 
 /// Variables, and those of Kvorum.
 #[derive(Default)]

@@ -11,7 +11,7 @@
 //! of its batches, and whoever applied the batches applies the lost ones again,
 //! from the position that it stored in the same batch.
 //!
-//! `docs/format.md` describes every stored byte.
+//! `docs/design/storage-format.md` describes every stored byte.
 
 use bytes::Bytes;
 

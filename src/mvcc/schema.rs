@@ -1,4 +1,4 @@
-//! The stored form of everything the MVCC engine keeps. `docs/format.md` is its
+//! The stored form of everything the MVCC engine keeps. `docs/design/storage-format.md` is its
 //! description; a change here without a new format version breaks old data.
 
 use bytes::{BufMut, Bytes};

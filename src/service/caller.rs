@@ -13,7 +13,7 @@
 //! linearizable look. A read is judged again at its end if the rules have changed, for it may have waited for
 //! a place.
 //!
-//! Peers are believed: a forwarded command names its author (`docs/security.md` says what lets a node speak).
+//! Peers are believed: a forwarded command names its author (`docs/how-to/security.md` says what lets a node speak).
 //! So a node that may have missed the rules learns them before it carries a change of the members to the
 //! leader (`hear_of_rules`).
 

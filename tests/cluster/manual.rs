@@ -154,7 +154,7 @@ impl Operator {
 
 /// All pages of the manual, one after the other.
 fn manual() -> String {
-    let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")).unwrap();
+    let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/how-to")).unwrap();
     let pages = pages.map(|page| page.unwrap().path()).filter(|page| page.is_file());
     pages.map(|page| fs::read_to_string(page).unwrap()).collect()
 }

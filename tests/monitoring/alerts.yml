@@ -75,7 +75,7 @@ tests:
                 A node's data is damaged and can't be repaired automatically, or members hold different
                 data and no majority says which is right. `kvorum status` names the node and the
                 obstacle.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatadamaged
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatadamaged
       - eval_time: 10m
         alertname: KvorumDataRebuilt
         exp_alerts:
@@ -85,7 +85,7 @@ tests:
               description: >-
                 It found the damage itself and has been repaired. The next time may be worse: check the
                 disk and the memory of that machine.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdatarebuilt
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarebuilt
 
   - name: one of three nodes is lost, and the cluster serves
     interval: 30s
@@ -114,7 +114,7 @@ tests:
               description: >-
                 It can't be scraped. The cluster survives fewer failures until it is back. Read the end
                 of its log, and replace it if its disk is lost.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodedown
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodedown
 
   - name: the next failure stops the cluster
     interval: 30s
@@ -157,7 +157,7 @@ tests:
               description: >-
                 Only 2 voters are ready, which is just a majority. `kvorum status` names the others:
                 start or replace them, and restart nothing else until then.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnofailuretospare
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnofailuretospare
 
   - name: the majority is lost, and the node that is left knows it
     interval: 30s
@@ -178,7 +178,7 @@ tests:
               description: >-
                 No node of kvorum-orders answers writes or linearizable reads. A majority of the voters
                 must be running and able to reach each other: `kvorum status` names the missing ones.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
       - eval_time: 9m
         alertname: KvorumNodeNotReady
         exp_alerts:
@@ -188,7 +188,7 @@ tests:
               description: >-
                 It is cut off from the leader, was removed from the cluster, or can't catch up.
                 `GET /ready` on the node says which.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumnodenotready
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnodenotready
 
   - name: all nodes are gone, with all that they told
     interval: 30s
@@ -207,7 +207,7 @@ tests:
               description: >-
                 No node of kvorum answers writes or linearizable reads. A majority of the voters must be
                 running and able to reach each other: `kvorum status` names the missing ones.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumunavailable
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
 
   - name: writes are refused or fail
     interval: 30s
@@ -228,7 +228,7 @@ tests:
               description: >-
                 An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads
                 and writes. `kvorum status` names the alarm and the member.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesrefused
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrefused
       - eval_time: 12m
         alertname: KvorumWritesFail
         exp_alerts:
@@ -238,7 +238,7 @@ tests:
               description: >-
                 The writes were valid, but the cluster did not carry them out or does not know whether
                 it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumwritesfail
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfail
 
   - name: a node starts again and again, and leaders change
     interval: 1m
@@ -257,7 +257,7 @@ tests:
               description: >-
                 Something keeps stopping it. The last lines of its log before each start say what; if
                 there are none, check whether the system ran out of memory.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumrestarts
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumrestarts
       - eval_time: 15m
         alertname: KvorumLeaderChanges
         exp_alerts:
@@ -267,7 +267,7 @@ tests:
               description: >-
                 14 leaders in 15 minutes. Writes wait during each election. Slow disks, a slow or lossy
                 network and busy machines all make a leader look dead.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumleaderchanges
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumleaderchanges
 
   - name: disk, network and so writes are slow
     interval: 30s
@@ -301,7 +301,7 @@ tests:
                 One log sync in a hundred takes longer than 175ms. Every write waits for syncs on a
                 majority, and a slow leader loses its leadership. Look for other programs that write to
                 the same disk.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowdisk
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowdisk
       - eval_time: 25m
         alertname: KvorumSlowWrites
         exp_alerts:
@@ -311,7 +311,7 @@ tests:
               description: >-
                 One write in a hundred takes longer than 750ms. The dashboard shows where the time goes:
                 log syncs, round trips between nodes, or applying.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslowwrites
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslowwrites
       - eval_time: 25m
         alertname: KvorumSlowNetwork
         exp_alerts:
@@ -321,7 +321,7 @@ tests:
               description: >-
                 One heartbeat in a hundred from n1 to node 2 takes longer than 175ms. If they are far
                 apart on purpose, raise the heartbeat interval, the election timeouts and this limit.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumslownetwork
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumslownetwork
 
   - name: disks fill up, quickly or to the end
     interval: 5m
@@ -354,7 +354,7 @@ tests:
                 At this rate it reaches its reserve within a day, and the cluster then refuses writes
                 that add data. Compact old revisions, keep less history (auto_compaction_retention),
                 delete keys, or enlarge the disk. All nodes hold the same data.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdiskfills
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfills
       - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
       - eval_time: 3m
         alertname: KvorumDiskNearlyFull
@@ -365,7 +365,7 @@ tests:
               description: >-
                 Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
                 writes that add data. Delete and compact, or enlarge the disk.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumdisknearlyfull
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
       - { eval_time: 2h, alertname: KvorumConnectionsRefused }
 
   - name: clients take all connections
@@ -383,7 +383,7 @@ tests:
               description: >-
                 Clients have used up the connections that the limit on open files allows. Raise
                 `ulimit -n`, or find the clients that open connections and do not use them.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconnectionsrefused
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrefused
 
   - name: one certificate of a node ends and the others last
     interval: 5m
@@ -403,7 +403,7 @@ tests:
               description: >-
                 The node certificate for clients expires in 13d 22h 55m 0s, and nobody connects to the
                 node after that. Replace the file: the node picks it up without a restart.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumcertificateends
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateends
 
   - name: a node refuses writes for want of time, and another one by a limit
     interval: 30s
@@ -427,7 +427,7 @@ tests:
                 caller asks for most, and the refusals name it; with "time", writes arrive faster than
                 they are answered; with "places", there are very many callers. The manual lists all of
                 them under "Overload".
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumoverloaded
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
   - name: one archive is late, and of another one a single node does not hear
     interval: 1m
@@ -451,7 +451,7 @@ tests:
               description: >-
                 The writes of the last 20m 0s are not archived yet, and would be lost with the cluster.
                 `kvorum backup status` says why, and what to do.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackuplate
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
   - name: a node joins without backup_to and later leads, while a rolling change of the quota passes
     interval: 1m
@@ -477,7 +477,7 @@ tests:
               description: >-
                 backup_to is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
                 restart the changed nodes one at a time. `kvorum status` says what is at risk.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumconfigmismatch
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
       - { eval_time: 17m, alertname: KvorumBackupStopped }
       - eval_time: 20m
         alertname: KvorumBackupStopped
@@ -488,7 +488,7 @@ tests:
               description: >-
                 The leader has no backup_to or cannot write to the archive, so new writes are not backed
                 up. `kvorum backup status` names the node and the cause.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupstopped
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
   - name: a copy of a data folder archives beside its cluster, and all is well elsewhere
     interval: 1m
@@ -510,7 +510,7 @@ tests:
               description: >-
                 The target doesn't work as it should, or another cluster with the same id archives
                 there. This won't clear by itself. `kvorum backup status` says what to do.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupfault
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupfault
 
   - name: a test restore has failed, there are none any more, and all is well
     interval: 5m
@@ -537,7 +537,7 @@ tests:
                 The last test restore failed, or there has been none for two days, so the archive may be
                 useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
                 until it is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven
       - eval_time: 51h
         alertname: KvorumBackupUnproven
         exp_alerts:
@@ -550,4 +550,4 @@ tests:
                 The last test restore failed, or there has been none for two days, so the archive may be
                 useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
                 until it is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/monitoring.md#kvorumbackupunproven
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven

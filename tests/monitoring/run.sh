@@ -131,8 +131,8 @@ rules_are_right() {
     promtool check rules "$ALERTS" && promtool test rules "$ROOT/tests/monitoring/alerts.yml" || return
     # Each alert has a runbook, and is seen to fire.
     while read -r alert; do
-        if ! grep -q "runbook_url: .*/monitoring.md#${alert,,}\$" "$ALERTS" || ! grep -qx "### $alert" "$ROOT/docs/monitoring.md"; then
-            say "$alert has no runbook in docs/monitoring.md"
+        if ! grep -q "runbook_url: .*/monitoring.md#${alert,,}\$" "$ALERTS" || ! grep -qx "### $alert" "$ROOT/docs/how-to/monitoring.md"; then
+            say "$alert has no runbook in docs/how-to/monitoring.md"
             return 1
         fi
         grep -A 1 "alertname: $alert\$" "$ROOT/tests/monitoring/alerts.yml" | grep -q exp_alerts || {
@@ -169,12 +169,12 @@ all_names_exist() {
     names_exist "$ETCD_WORK/kvorum.txt" $names && names_exist "$ETCD_WORK/etcd.txt" "${ETCD_NAMES[@]}"
 }
 
-# Every figure is explained in the table of docs/monitoring.md, where `kvorum_` is left out.
+# Every figure is explained in the table of docs/how-to/monitoring.md, where `kvorum_` is left out.
 all_figures_are_explained() {
     local name unexplained=0
     while read -r name; do
-        grep -qE "\`${name#kvorum_}[\`{]" "$ROOT/docs/monitoring.md" && continue
-        say "docs/monitoring.md does not explain $name"
+        grep -qE "\`${name#kvorum_}[\`{]" "$ROOT/docs/how-to/monitoring.md" && continue
+        say "docs/how-to/monitoring.md does not explain $name"
         unexplained=1
     done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$ETCD_WORK/kvorum.txt")
     return "$unexplained"

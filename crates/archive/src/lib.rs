@@ -11,7 +11,7 @@
 //!
 //! A [`Position`] lies between two entries of the log. Objects are named by the one at which they begin, so
 //! that a listing alone tells which are needed, and in which order. Nothing here knows what is in a log entry
-//! or in a backup, nor the server. `docs/format.md` describes every byte.
+//! or in a backup, nor the server. `docs/design/storage-format.md` describes every byte.
 //!
 //! - **One history.** Each segment names the SHA-256 of the one before it, and is named by that and its own.
 //!   So nothing is ever written over, and of two leaders that go on from the same end each has a chain of its

@@ -2,7 +2,7 @@
 //!
 //! [`pack()`] makes a backup piece by piece, a [`Decoder`] takes one apart as its bytes come, and
 //! [`verify`], [`unpack`] and the like do so with files. Nothing here knows the server, nor what is in the
-//! files of a checkpoint but for the checksums that they have there. `docs/format.md` describes every byte.
+//! files of a checkpoint but for the checksums that they have there. `docs/design/storage-format.md` describes every byte.
 //!
 //! - Each part of a backup ends with a checksum that is seeded with the one before, so that parts
 //!   which are missing, doubled or in another place are found like damaged ones.

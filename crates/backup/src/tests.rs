@@ -101,7 +101,7 @@ fn what_is_packed_is_unpacked_byte_by_byte() {
     assert!(is_backup(&path).unwrap());
 }
 
-/// Byte by byte, as `docs/format.md` has it.
+/// Byte by byte, as `docs/design/storage-format.md` has it.
 #[test]
 fn the_layout_is_the_documented_one() {
     let mut expected = Vec::new();

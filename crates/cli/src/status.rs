@@ -178,7 +178,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
         ));
     }
     if let Some(superseded) = overview.nodes.iter().find_map(|node| node.superseded.as_ref()) {
-        let hint = "clients may write to both; see \"Losing a majority\" in docs/emergency.md";
+        let hint = "clients may write to both; see \"Losing a majority\" in docs/how-to/disaster-recovery.md";
         return Err(Failure::failed("superseded", superseded).hint(hint));
     }
     if overview.leader_id.is_some() {
@@ -189,7 +189,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
         if overview.nodes.iter().any(|node| node.damage.is_some()) {
-            let hint = "nodes repair that themselves if they can; see \"Damaged data\" in docs/emergency.md";
+            let hint = "nodes repair that themselves if they can; see \"Damaged data\" in docs/how-to/disaster-recovery.md";
             return Err(Failure::failed("damage", "the data of a node is damaged").hint(hint));
         }
         return Ok(());

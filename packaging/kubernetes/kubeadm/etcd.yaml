@@ -1,5 +1,5 @@
 # /etc/kubernetes/manifests/etcd.yaml as kubeadm writes it, with another image: all else is etcd's. kubeadm
-# writes the image too if its configuration names it, as docs/packages.md shows.
+# writes the image too if its configuration names it, as docs/getting-started/install.md shows.
 apiVersion: v1
 kind: Pod
 metadata:

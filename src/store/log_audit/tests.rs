@@ -261,7 +261,10 @@ fn a_damaged_log_is_not_opened_and_the_message_says_where_it_is_damaged_and_what
         let refused = LogDb::open(picture.path(), BUFFER).err().unwrap().to_string();
         let wanted = format!("{} at byte {}:", place.file.display(), place.start());
         assert!(refused.contains(&wanted), "{refused}");
-        assert!(refused.contains("whole at byte") && refused.contains("docs/emergency.md"), "{refused}");
+        assert!(
+            refused.contains("whole at byte") && refused.contains("docs/how-to/disaster-recovery.md"),
+            "{refused}"
+        );
     }
     assert!(fs::read(picture.path().join(&place.file)).unwrap() == before);
 }

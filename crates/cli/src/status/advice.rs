@@ -1,6 +1,6 @@
 //! The lines below the table of `status`: how many more nodes can fail, and each problem with its way out.
 //!
-//! The console gives the same advice, and docs/emergency.md explains it.
+//! The console gives the same advice, and docs/how-to/disaster-recovery.md explains it.
 
 use clap::builder::styling::Style;
 use kvorum_client::{Alarm, MemberRole};
