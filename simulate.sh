@@ -2,7 +2,6 @@
 # Runs simulated clusters, each from a seed, and says which ones broke a promise.
 #
 #   ./simulate.sh --seeds N [--from S]   N seeds on all cores
-#   ./simulate.sh --seeds N --ledger F   and adds a line to a ledger
 #   ./simulate.sh --seed S --show        one seed, with what happens in it
 #   ./simulate.sh test                   that it repeats, and finds planted bugs
 #   ./simulate.sh build                  only what takes long
@@ -24,8 +23,5 @@ require_cargo
 case ${1:-} in
     build) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs --no-run) >&2 ;;
     test) (cd "$ROOT/proof/simulation" && exec cargo test --release --locked --quiet --test runs) >&2 ;;
-    *)
-        commit=$(git -C "$ROOT" describe --always --dirty --abbrev=10 2>/dev/null || printf 'unknown')
-        KVORUM_COMMIT=$commit exec "$CARGO_TARGET_DIR/release/kvorum-simulation" "$@"
-        ;;
+    *) exec "$CARGO_TARGET_DIR/release/kvorum-simulation" "$@" ;;
 esac
