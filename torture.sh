@@ -6,11 +6,10 @@
 #   ./torture.sh --faults kill-leader,one-way only these
 #   ./torture.sh --restores 60                more moments out of the cluster's archive
 #   ./torture.sh --each 1                     each fault once by itself
-#   ./torture.sh rot --runs 500 --ledger FILE bits flip in many short runs, which a next call continues
+#   ./torture.sh rot --runs 500            flips bits in data files, in many short runs
 #   ./torture.sh mutants                      builds that have a planted bug must be caught
 #   ./torture.sh check FOLDER                 judges a recorded run again
 #   ./torture.sh faults                       lists all faults
-#   ./torture.sh merge LEDGER OTHER           makes one ledger of two
 #   ./torture.sh --help                       everything else
 #
 # The verdict is printed last; a run that found a broken promise ends with 1.
@@ -40,7 +39,7 @@ fi
 
 build "${FAULTS[@]}"
 case ${1:-} in
-    check | faults | merge) exec "$TORTURE" "$@" ;;
+    check | faults) exec "$TORTURE" "$@" ;;
 esac
 commit=$(git -C "$ROOT" describe --always --dirty --abbrev=10 2>/dev/null || printf 'unknown')
 if [[ ${1:-} == rot ]]; then

@@ -12,7 +12,6 @@ pub mod cluster;
 pub mod fault;
 pub mod flip;
 pub mod history;
-pub mod ledger;
 pub mod options;
 pub mod record;
 pub mod report;

@@ -1,6 +1,7 @@
 //! The `kvorum-torture` program: its command line, and nothing else.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -8,9 +9,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
 use kvorum_rig::dice::Dice;
 use kvorum_torture::fault::Fault;
-use kvorum_torture::ledger;
 use kvorum_torture::options::{Options, SEEDS, random_seed};
-use kvorum_torture::rot::{Account, Series};
+use kvorum_torture::rot::Series;
 use kvorum_torture::run::{Ran, judge, run};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -35,16 +35,6 @@ enum Command {
     Check {
         /// The folder of the run
         folder: PathBuf,
-        /// Add a line for it to this ledger
-        #[arg(long)]
-        ledger: Option<PathBuf>,
-    },
-    /// Add all that another ledger holds to a ledger
-    Merge {
-        /// The ledger that grows
-        ledger: PathBuf,
-        /// The other one
-        other: PathBuf,
     },
     /// Flip bits in files of nodes, in many short runs, and see that nothing is lost
     Rot(Series),
@@ -64,9 +54,6 @@ struct RunArgs {
     /// Runs, one after the other, each with a seed that follows from the first
     #[arg(long, default_value_t = 1)]
     runs: u64,
-    /// Add a line for each run to this ledger
-    #[arg(long)]
-    ledger: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -79,9 +66,6 @@ struct MutantArgs {
     /// Minutes within which each must be caught
     #[arg(long, default_value_t = 30)]
     minutes: u64,
-    /// Add a line for each run to this ledger
-    #[arg(long)]
-    ledger: Option<PathBuf>,
 }
 
 /// In the place of faults: short runs with flipped bits, so many after one another.
@@ -125,8 +109,7 @@ async fn main() -> ExitCode {
 async fn carry_out(command: Command) -> Result<bool> {
     match command {
         Command::Run(args) => run_all(&args).await,
-        Command::Check { folder, ledger } => conclude(judge(&folder).await?, ledger.as_deref()),
-        Command::Merge { ledger, other } => ledger::merge(&ledger, &other).map(|_| true),
+        Command::Check { folder } => Ok(conclude(&judge(&folder).await?)),
         Command::Rot(series) => rot(&series).await,
         Command::Mutants(args) => hunt(&args).await,
         Command::Faults => {
@@ -162,7 +145,7 @@ async fn run_all(args: &RunArgs) -> Result<bool> {
     let mut seed = args.seed.unwrap_or_else(random_seed);
     let mut all_passed = true;
     for _ in 0..args.runs {
-        all_passed &= conclude(one(&args.common, seed, None).await?, args.ledger.as_deref())?;
+        all_passed &= conclude(&one(&args.common, seed, None).await?);
         seed = Dice::new(seed).next() % SEEDS;
     }
     Ok(all_passed)
@@ -171,8 +154,7 @@ async fn run_all(args: &RunArgs) -> Result<bool> {
 /// Makes many short runs with flipped bits.
 async fn rot(series: &Series) -> Result<bool> {
     let done = series.run(tell_rot).await?;
-    let broken = done.iter().filter(|entry| entry.broken > 0).count();
-    say(&ledger::rotten_table(&done));
+    let broken = done.iter().filter(|passed| !**passed).count();
     warn(&format!("{} runs, in {broken} of them a promise was broken", done.len()));
     if broken > 0 {
         warn(&format!("what is left of these: {}", series.folder.display()));
@@ -181,7 +163,7 @@ async fn rot(series: &Series) -> Result<bool> {
 }
 
 /// Makes some of these runs with a planted bug.
-async fn rot_with(common: &Options, mutant: &str) -> Result<Vec<ledger::Rotten>> {
+async fn rot_with(common: &Options, mutant: &str) -> Result<Vec<bool>> {
     let series = Series {
         binary: common.binary.clone(),
         commit: common.commit.clone(),
@@ -191,30 +173,25 @@ async fn rot_with(common: &Options, mutant: &str) -> Result<Vec<ledger::Rotten>>
         damaged: Some(1),
         at_once: 3,
         duration: None,
-        ledger: None,
         mutant: Some(mutant.to_owned()),
     };
     series.run(tell_rot).await
 }
 
 /// Tells how a short run ended.
-fn tell_rot(entry: &ledger::Rotten, account: &Account) {
-    let verdict = if entry.broken == 0 { "held" } else { "BROKEN" };
-    warn(&format!("seed {}: {verdict}: {}; then {}", entry.seed, entry.flipped, entry.followed));
-    for broken in &account.broken {
-        warn(&format!("  BROKEN {broken}"));
+fn tell_rot(ran: &Ran) {
+    let events: Vec<_> = ran.mishaps.iter().map(|mishap| mishap.detail.as_str()).collect();
+    let verdict = if ran.verdict.problems.is_empty() { "passed" } else { "FAILED" };
+    say(&format!("seed {}: {verdict}: {}", ran.run.seed, events.join("; ")));
+    if !ran.verdict.problems.is_empty() {
+        show(ran);
     }
 }
 
-/// Tells what a run gave, and adds it to a ledger if there is one. True if no promise was broken.
-fn conclude(ran: Ran, ledger: Option<&Path>) -> Result<bool> {
-    show(&ran);
-    if let Some(path) = ledger {
-        anyhow::ensure!(!ran.had_lying_disks, "a run with lying disks does not belong in a ledger");
-        ledger::append(path, ran.entry)?;
-        ran.restored.map(|restored| ledger::append_restored(path, restored)).transpose()?;
-    }
-    Ok(ran.verdict.problems.is_empty())
+/// Prints the result of a run. Returns true if it found no violation.
+fn conclude(ran: &Ran) -> bool {
+    show(ran);
+    ran.verdict.problems.is_empty()
 }
 
 /// Lets each planted bug loose until it is caught.
@@ -240,13 +217,13 @@ async fn hunt(args: &MutantArgs) -> Result<bool> {
             if is_by_rot {
                 let done = rot_with(&common, mutant).await?;
                 runs += done.len();
-                by = done.iter().any(|entry| entry.broken > 0).then(|| ROT.to_owned());
+                by = done.contains(&false).then(|| ROT.to_owned());
                 continue;
             }
             runs += 1;
             let ran = one(&common, random_seed(), Some(mutant)).await?;
             by = ran.verdict.problems.first().map(|problem| problem.check.clone());
-            conclude(ran, args.ledger.as_deref())?;
+            show(&ran);
         }
         all_caught &= by.is_some();
         let minutes = begun.elapsed().as_secs_f64() / 60.0;
@@ -266,9 +243,12 @@ async fn one(common: &Options, seed: u64, mutant: Option<&str>) -> Result<Ran> {
 }
 
 fn show(ran: &Ran) {
-    let Ran { verdict, entry, page, skipped, .. } = ran;
-    let faults = ledger::KINDS.iter().zip(entry.faults).filter(|(_, count)| *count > 0);
-    let faults = faults.map(|((kind, _), count)| format!("{kind:?} {count}"));
+    let Ran { verdict, run, mishaps, operations, unknown, failover, page, skipped } = ran;
+    let mut faults = BTreeMap::<_, u64>::new();
+    for mishap in mishaps {
+        *faults.entry(mishap.kind).or_default() += mishap.count;
+    }
+    let faults = faults.iter().map(|(kind, count)| format!("{kind:?} {count}"));
     warn(&format!("faults: {}", faults.collect::<Vec<_>>().join(", ")));
     if !skipped.is_empty() {
         let list = skipped.iter().map(|(fault, count)| format!("{fault} {count}"));
@@ -284,7 +264,7 @@ fn show(ran: &Ran) {
         warn(&format!("BROKEN {}: {}", problem.check, problem.text));
     }
     warn(&format!("report: {}", page.display()));
-    let recovery = match entry.recovery_median.zip(entry.recovery_largest) {
+    let recovery = match failover.map(|times| (times.median / 1_000_000, times.largest / 1_000_000)) {
         Some((median, largest)) => {
             format!("; recovery after a leader's kill: median {median} ms, largest {largest} ms")
         }
@@ -296,7 +276,8 @@ fn show(ran: &Ran) {
         count => format!("{count} PROMISES WERE BROKEN"),
     };
     say(&format!(
-        "seed {}: {} operations, {} unknown, {} s{recovery}: {verdict}",
-        entry.seed, entry.operations, entry.unknown, entry.seconds
+        "seed {}: {operations} operations, {unknown} unknown, {} s{recovery}: {verdict}",
+        run.seed,
+        run.duration / 1_000_000_000
     ));
 }

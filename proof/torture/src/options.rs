@@ -8,7 +8,6 @@ use clap::Args;
 use kvorum_rig::dice::Dice;
 
 use crate::fault::Fault;
-use crate::ledger;
 use crate::report::Run;
 
 /// Seeds are drawn below it: short enough to be typed.
@@ -37,7 +36,7 @@ pub struct Options {
     #[arg(long, value_name = "TIMES")]
     pub each: Option<usize>,
     /// Disks say that they have synced and have not, so that a loss of power must break a promise
-    #[arg(long, conflicts_with = "ledger")]
+    #[arg(long)]
     pub lying_disks: bool,
     /// Whether nodes require a login, and clients are users [default: by the seed]
     #[arg(long)]
@@ -61,9 +60,6 @@ pub struct Options {
     #[arg(long, default_value = "unknown")]
     pub commit: String,
 }
-
-/// The end of the command of a run whose disks lie.
-pub(crate) const LYING_DISKS: &str = " --lying-disks";
 
 /// One run, with all that the options leave open decided.
 #[derive(Debug)]
@@ -102,12 +98,18 @@ impl Options {
             names.join(",")
         );
         command.extend(self.each.map(|times| format!(" --each {times}")));
-        command.extend(self.lying_disks.then_some(LYING_DISKS));
-        let date = ledger::date().context("cannot ask `date` for the date")?;
+        command.extend(self.lying_disks.then_some(" --lying-disks"));
+        let date = date()?;
         let (commit, mutant) = (self.commit.clone(), mutant.map(str::to_owned));
         let facts = Run { commit, date, nodes: nodes as usize, seed, duration: 0, command, mutant };
         Ok(Plan { options: self, folder, faults, has_users, has_tls, facts })
     }
+}
+
+/// Returns the current UTC date and time, such as `2026-01-31 12:00`.
+pub(crate) fn date() -> Result<String> {
+    let output = std::process::Command::new("date").args(["-u", "+%Y-%m-%d %H:%M"]).output();
+    Ok(String::from_utf8_lossy(&output.context("cannot run `date`")?.stdout).trim().to_owned())
 }
 
 /// A folder for runs of this process.

@@ -17,13 +17,12 @@ use crate::check;
 use crate::cluster::{Cluster, IMAGE_BYTES, Settings, image_disks_work};
 use crate::fault::Nemesis;
 use crate::history::{History, NodeState};
-use crate::ledger::{Entry, KINDS, Restored};
-use crate::options::{LYING_DISKS, Plan};
+use crate::options::Plan;
 use crate::record::Clock;
-use crate::report::{self, Check, Problem, Run, Verdict};
-use crate::restores::Restorer;
+use crate::report::{self, Check, Problem, Run, Spread, Verdict};
+use crate::restores::{Attempt, Restorer};
 use crate::timeline::{Kind, Mishap};
-use crate::workload::{Clients, Options};
+use crate::workload::{Clients, Options, Recorded};
 
 /// How long the cluster may take to come to rest at the end.
 const REST_LIMIT: Duration = Duration::from_secs(90);
@@ -40,16 +39,20 @@ const EARLY_SECONDS: u64 = 15;
 pub struct Ran {
     /// The verdict on it.
     pub verdict: Verdict,
-    /// Its line in the ledger.
-    pub entry: Entry,
-    /// The same for its restores, if there were any and no bug was planted.
-    pub restored: Option<Restored>,
+    /// The run's seed, duration and command line.
+    pub run: Run,
+    /// The injected faults.
+    pub mishaps: Vec<Mishap>,
+    /// The number of client operations.
+    pub operations: usize,
+    /// The number of operations with an unknown outcome.
+    pub unknown: usize,
+    /// The time from killing a leader to the next acknowledged write; `None` if no leader was killed.
+    pub failover: Option<Spread>,
     /// The page.
     pub page: PathBuf,
     /// Faults that this machine does not allow, with how often they were drawn.
     pub skipped: Vec<(&'static str, u64)>,
-    /// True if its disks lied, so that it says nothing of the server.
-    pub had_lying_disks: bool,
 }
 
 /// The content of a run's folder besides the history.
@@ -59,6 +62,59 @@ struct Story {
     mishaps: Vec<Mishap>,
     /// The promises that nodes broke, and the faults that clients noticed themselves.
     broken: Vec<Problem>,
+    /// True if the final state comes from `kvorum recover`, so that no watcher saw the last revisions.
+    is_recovered: bool,
+}
+
+/// The part of a run that random faults and bit rot share: the cluster, the clients and the verdict.
+pub(crate) struct Runner {
+    pub(crate) cluster: Cluster,
+    pub(crate) restorer: Arc<Restorer>,
+    pub(crate) clock: Clock,
+    /// The injected faults, for the report.
+    pub(crate) mishaps: Vec<Mishap>,
+    /// The violations that were found outside the checkers.
+    pub(crate) broken: Vec<Problem>,
+    /// See [`Story::is_recovered`].
+    pub(crate) is_recovered: bool,
+}
+
+impl Runner {
+    /// Bootstraps a cluster and starts its clients.
+    pub(crate) async fn start(settings: Settings, options: Options, dice: Dice) -> Result<(Self, Clients)> {
+        let clock = Clock::since(settings.begun);
+        let mut cluster = Cluster::form(settings).await?;
+        let restorer = Arc::new(Restorer::of(&mut cluster, clock)?);
+        let options = Options { dialer: cluster.dialer(), ..options };
+        let clients = Clients::start(cluster.endpoints().borrow().clone(), &options, clock, dice);
+        let (mishaps, broken) = (Vec::new(), Vec::new());
+        Ok((Self { cluster, restorer, clock, mishaps, broken, is_recovered: false }, clients))
+    }
+
+    /// Saves the history, checks it and writes the report. The cluster must have been shut down.
+    pub(crate) async fn finish(
+        self,
+        run: Run,
+        recorded: Recorded,
+        states: Vec<NodeState>,
+        restores: Vec<Attempt>,
+    ) -> Result<Ran> {
+        let Self { mut cluster, mishaps, mut broken, is_recovered, .. } = self;
+        broken.extend(cluster.problems.drain(..).map(|text| problem("nodes", text)));
+        broken.extend(recorded.broken.iter().map(|text| problem("leases", text.clone())));
+        let mut history = recorded.into_history(states);
+        for attempt in restores {
+            match attempt {
+                Ok(state) => history.restored.extend(state),
+                Err(error) => broken.push(problem("restores", format!("{error:#}"))),
+            }
+        }
+        let dir = &cluster.settings.folder;
+        history.save(dir)?;
+        let story = Story { run, mishaps, broken, is_recovered };
+        write(&dir.join("story.json"), &serde_json::to_vec_pretty(&story)?)?;
+        conclude(dir, story, history).await
+    }
 }
 
 /// Carries a run out.
@@ -67,26 +123,22 @@ struct Story {
 /// When it could not take place. A broken promise is no error but a verdict.
 pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     fs::create_dir_all(&plan.folder).with_context(|| format!("cannot create {}", plan.folder.display()))?;
-    let begun = Instant::now();
-    let mut cluster = Cluster::form(settings(plan, begun)?).await?;
-    let clock = Clock::since(begun);
-    let restorer = Arc::new(Restorer::of(&mut cluster, clock)?);
     let mut dice = Dice::new(plan.facts.seed);
     let (mut of_faults, of_clients, mut of_restores) = (dice.fork(), dice.fork(), dice.fork());
     let (clients, pause) = (plan.options.clients, Duration::from_millis(plan.options.pause));
-    let has_users = plan.has_users;
-    let options = Options { clients, pause, has_users, dialer: cluster.dialer(), ..Options::default() };
-    let mut clients = Clients::start(cluster.endpoints().borrow().clone(), &options, clock, of_clients);
+    let options = Options { clients, pause, has_users: plan.has_users, ..Options::default() };
+    let (mut runner, mut clients) =
+        Runner::start(settings(plan, Instant::now())?, options, of_clients).await?;
+    let Runner { cluster, restorer, clock, broken, .. } = &mut runner;
 
     let mut nemesis = Nemesis::new(plan.faults.clone(), clients.shared());
-    let mut broken = Vec::new();
     // Nobody knows how long faults take one by one.
     let seconds = if plan.options.each.is_some() { 0 } else { plan.options.duration };
     let early = (plan.options.restores / EARLY_RESTORES).min(seconds / EARLY_SECONDS);
-    let restoring = Arc::clone(&restorer).meanwhile(early, Duration::from_secs(seconds), of_restores.fork());
+    let restoring = Arc::clone(restorer).meanwhile(early, Duration::from_secs(seconds), of_restores.fork());
     let restoring = tokio::spawn(restoring);
     let outcome =
-        clients.follow(cluster.endpoints(), inflict(plan, &mut nemesis, &mut cluster, &mut of_faults)).await;
+        clients.follow(cluster.endpoints(), inflict(plan, &mut nemesis, cluster, &mut of_faults)).await;
     let is_whole = outcome.is_ok();
     if let Err(error) = outcome {
         broken.push(problem("recovery", format!("the cluster did not recover: {error:#}")));
@@ -95,41 +147,26 @@ pub async fn run(plan: &Plan<'_>) -> Result<Ran> {
     broken.extend(joined.broken.drain(..).map(|text| problem("demands", text)));
     clients.take_in(joined);
     clients.halt().await;
-    let states = if is_whole { rest(&mut cluster, &mut broken).await } else { Vec::new() };
+    let states = if is_whole { rest(cluster, broken).await } else { Vec::new() };
     let revision = states.iter().map(|state| state.revision).max().unwrap_or(0);
     let recorded = clients.stop(revision).await;
     let worked = clock.now();
     let mut made =
         restoring.await.unwrap_or_else(|error| vec![Err(anyhow!("restoring ended early: {error}"))]);
     let has_rest = !states.is_empty() && plan.options.restores > 0;
-    if has_rest && let Err(error) = restorer.wait_for(revision, &mut cluster).await {
+    if has_rest && let Err(error) = restorer.wait_for(revision, cluster).await {
         broken.push(problem("restores", format!("{error:#}")));
     }
-    if let Err(error) = cluster.stop().await {
-        broken.push(problem("nodes", format!("the nodes could not be stopped: {error:#}")));
-    }
-    cluster.search_logs();
-    broken.extend(cluster.problems.drain(..).map(|text| problem("nodes", text)));
-    broken.extend(recorded.broken.iter().map(|text| problem("leases", text.clone())));
+    cluster.shut_down().await;
     if has_rest {
         let left = plan.options.restores.saturating_sub(made.len() as u64);
         // A clock that has jumped may name the same time twice.
         let has_times = nemesis.mishaps.iter().all(|mishap| mishap.kind != Kind::Clock);
         made.extend(restorer.afterwards(left, revision, has_times, &mut of_restores).await);
     }
-    let mut history = recorded.into_history(states);
-    for attempt in made {
-        match attempt {
-            Ok(state) => history.restored.extend(state),
-            Err(error) => broken.push(problem("restores", format!("{error:#}"))),
-        }
-    }
-
-    history.save(&plan.folder)?;
+    runner.mishaps.clone_from(&nemesis.mishaps);
     let run = Run { duration: worked, ..plan.facts.clone() };
-    let story = Story { run, mishaps: nemesis.mishaps.clone(), broken };
-    write(&plan.folder.join("story.json"), &serde_json::to_vec_pretty(&story)?)?;
-    conclude(&plan.folder, story, history, nemesis.skipped()).await
+    Ok(Ran { skipped: nemesis.skipped(), ..runner.finish(run, recorded, states, made).await? })
 }
 
 /// Judges a run again from what its folder holds.
@@ -140,7 +177,7 @@ pub async fn judge(folder: &Path) -> Result<Ran> {
     let path = folder.join("story.json");
     let story = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let story = serde_json::from_slice(&story).context("a file of the run makes no sense")?;
-    conclude(folder, story, History::load(folder)?, Vec::new()).await
+    conclude(folder, story, History::load(folder)?).await
 }
 
 fn settings(plan: &Plan<'_>, begun: Instant) -> Result<Settings> {
@@ -204,32 +241,29 @@ async fn rest(cluster: &mut Cluster, broken: &mut Vec<Problem>) -> Vec<NodeState
     })
 }
 
-fn problem(check: &str, text: String) -> Problem {
+pub(crate) fn problem(check: &str, text: String) -> Problem {
     Problem { check: check.to_owned(), text, key: None, operations: Vec::new() }
 }
 
-async fn conclude(
-    folder: &Path,
-    story: Story,
-    history: History,
-    skipped: Vec<(&'static str, u64)>,
-) -> Result<Ran> {
-    let Story { run, mishaps, broken } = story;
+async fn conclude(folder: &Path, story: Story, history: History) -> Result<Ran> {
+    let Story { run, mishaps, broken, is_recovered } = story;
+    let check = if is_recovered { check::check_holdings } else { check::check };
     // It takes long, and the nodes are gone: nothing waits for it.
     let judging = tokio::task::spawn_blocking(move || {
         // Without the nodes' final states there is no whole history to judge.
-        let found =
-            if history.final_states.is_empty() { check::Verdict::default() } else { check::check(&history) };
+        let found = if history.final_states.is_empty() { check::Verdict::default() } else { check(&history) };
         (history, found)
     });
     let (history, found) = judging.await.context("the checkers failed")?;
     let verdict = verdict_of(broken, found);
-    let entry = entry_of(&run, &history, &mishaps, &verdict);
-    let restored = restored_of(&run, &history, &verdict);
     let page = folder.join("report.html");
     write(&page, report::page(&run, &history, &mishaps, &verdict).as_bytes())?;
-    let had_lying_disks = run.command.ends_with(LYING_DISKS);
-    Ok(Ran { verdict, entry, restored, page, skipped, had_lying_disks })
+    let operations = history.operations.len();
+    let unknown = history.operations.iter().filter(|operation| operation.outcome.is_unknown()).count();
+    let recoveries = report::recoveries(&history, &mishaps).into_iter();
+    let failovers = recoveries.filter(|recovery| recovery.fault == "kill-leader");
+    let failover = report::spread(failovers.filter_map(|recovery| recovery.from_begin));
+    Ok(Ran { verdict, run, mishaps, operations, unknown, failover, page, skipped: Vec::new() })
 }
 
 fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {
@@ -253,45 +287,6 @@ fn verdict_of(mut problems: Vec<Problem>, found: check::Verdict) -> Verdict {
         operations: found.operations,
     }));
     Verdict { problems, checks }
-}
-
-fn entry_of(run: &Run, history: &History, mishaps: &[Mishap], verdict: &Verdict) -> Entry {
-    let count = |kind| mishaps.iter().filter(|mishap| mishap.kind == kind).map(|mishap| mishap.count).sum();
-    let of_leaders = report::recoveries(history, mishaps)
-        .into_iter()
-        .filter(|recovery| recovery.fault == "kill-leader")
-        .filter_map(|recovery| recovery.from_begin);
-    let recovery = report::spread(of_leaders);
-
-    Entry {
-        date: run.date.clone(),
-        commit: run.commit.clone(),
-        nodes: run.nodes as u64,
-        seed: run.seed,
-        seconds: run.duration / 1_000_000_000,
-        faults: KINDS.map(|(kind, _)| count(kind)),
-        operations: history.operations.len() as u64,
-        unknown: history.operations.iter().filter(|operation| operation.outcome.is_unknown()).count() as u64,
-        problems: verdict.problems.len() as u64,
-        recovery_median: recovery.map(|spread| spread.median / 1_000_000),
-        recovery_largest: recovery.map(|spread| spread.largest / 1_000_000),
-        mutant: run.mutant.clone(),
-    }
-}
-
-fn restored_of(run: &Run, history: &History, verdict: &Verdict) -> Option<Restored> {
-    let of_restores = |problem: &&Problem| problem.check.starts_with("restores");
-    // Without the nodes' final states nothing was compared.
-    let compared: &[_] = if history.final_states.is_empty() { &[] } else { &history.restored };
-    let entry = Restored {
-        date: run.date.clone(),
-        commit: run.commit.clone(),
-        seed: run.seed,
-        moments: compared.len() as u64,
-        keys: compared.iter().map(|state| state.records.len() as u64).sum(),
-        broken: verdict.problems.iter().filter(of_restores).count() as u64,
-    };
-    Some(entry).filter(|entry| run.mutant.is_none() && entry.moments + entry.broken > 0)
 }
 
 fn write(path: &Path, content: &[u8]) -> Result<()> {

@@ -9,7 +9,7 @@ use crate::history::{Nanos, NodeId};
 pub struct Mishap {
     /// Its name in the list of faults, such as `kill-leader`.
     pub fault: String,
-    /// Which kind of thing it counts as in the ledger.
+    /// The category under which the report counts it.
     pub kind: Kind,
     /// The fault in detail, for people.
     pub detail: String,
@@ -23,7 +23,7 @@ pub struct Mishap {
     pub ended: Nanos,
 }
 
-/// Kinds of faults that the ledger counts.
+/// Categories of faults in the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {

@@ -278,6 +278,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Stops all nodes at the end of a run, and adds a failed stop and logged panics to the problems.
+    pub(crate) async fn shut_down(&mut self) {
+        if let Err(error) = self.stop().await {
+            self.problems.push(format!("the nodes could not be stopped: {error:#}"));
+        }
+        self.search_logs();
+    }
+
     fn publish(&self) {
         let joining = |id: &NodeId| self.replacements.iter().any(|change| change.is_joining(*id));
         let list = self.nodes.values().filter(|node| !joining(&node.id)).map(|node| Endpoint {

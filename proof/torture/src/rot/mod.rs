@@ -23,43 +23,20 @@ pub use self::series::Series;
 
 use self::play::{Play, Rest};
 use self::script::Script;
-use crate::check::{self, Verdict};
-use crate::cluster::{Cluster, Settings, kill_leftovers, remove_folder};
-use crate::history::History;
-use crate::record::Clock;
-use crate::restores::Restorer;
-use crate::workload::{Clients, Options, Weights};
+use crate::cluster::{Settings, kill_leftovers, remove_folder};
+use crate::report::Run;
+use crate::run::{Ran, Runner, problem};
+use crate::workload::{Options, Weights};
 
-/// Problems of a run that are told.
-const TOLD: usize = 12;
-
-/// The account of a run.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Account {
-    /// The bits that flipped.
-    pub flipped: Vec<String>,
-    /// The events that followed.
-    pub followed: Vec<String>,
-    /// The promises that were broken.
-    pub broken: Vec<String>,
-    /// Seconds from the last event until all nodes were whole; none if they never were.
-    pub mended_after: Option<u64>,
-}
-
-/// Carries a run out in which bits flip on so many nodes: 1 or 2 of 3.
+/// Executes one run that corrupts `damaged` of the three nodes, 1 or 2.
 ///
 /// # Errors
-/// When no cluster came to be. All that goes wrong later is in the account.
-async fn run(settings: Settings, damaged: usize) -> Result<Account> {
+/// When the cluster cannot be bootstrapped or the results cannot be saved. Violations are in the verdict.
+async fn run(settings: Settings, damaged: usize, facts: Run) -> Result<Ran> {
     let (script, mut dice) = draw(settings.seed, damaged);
-    let (folder, clock) = (settings.folder.clone(), Clock::since(settings.begun));
-    let mut cluster = Cluster::form(settings).await?;
-    let maker = Restorer::of(&mut cluster, clock)?;
-    let endpoints = cluster.endpoints();
-    let nodes = endpoints.borrow().clone();
-    let mut clients = Clients::start(nodes, &options(), clock, dice.fork());
-
-    let mut actor = Play::new(cluster, script, clients.shared(), dice);
+    let (mut runner, mut clients) = Runner::start(settings, options(), dice.fork()).await?;
+    let endpoints = runner.cluster.endpoints();
+    let mut actor = Play::new(&mut runner.cluster, script, clients.shared(), dice);
     let played = clients.follow(endpoints.clone(), actor.act()).await;
     clients.halt().await;
     let rest = match played {
@@ -70,54 +47,29 @@ async fn run(settings: Settings, damaged: usize) -> Result<Account> {
         }
     };
     clients.take_in(actor.take_recorded().await);
-    let revision = match &rest {
-        Rest::Whole(states) => states.iter().map(|(state, _)| state.revision).max().unwrap_or(0),
-        Rest::Recovered(_) | Rest::Broken => 0,
+    let is_recovered = matches!(rest, Rest::Recovered(_));
+    let (states, mut restores): (Vec<_>, Vec<_>) = match rest {
+        Rest::Whole(states) => states.into_iter().map(|(state, past)| (state, Ok(Some(past)))).unzip(),
+        Rest::Recovered(state) => (vec![state], Vec::new()),
+        Rest::Broken => (Vec::new(), Vec::new()),
     };
-    let mut recorded = clients.stop(revision).await;
-    let (mut account, backups) = actor.end().await;
-    account.broken.append(&mut recorded.broken);
-    let mut restored = Vec::new();
+    let revision = states.iter().map(|state| state.revision).max().filter(|_| !is_recovered);
+    let recorded = clients.stop(revision.unwrap_or(0)).await;
+    let run = Run { duration: runner.clock.now(), ..facts };
+    let (account, backups) = actor.end().await;
     for backup in &backups {
-        match maker.file(backup).await {
-            Ok(state) => restored.push(state),
-            Err(error) => account.broken.push(format!("{error:#}")),
-        }
+        restores.push(runner.restorer.file(backup).await.map(Some));
     }
-    match rest {
-        Rest::Whole(states) => {
-            let (states, past): (Vec<_>, Vec<_>) = states.into_iter().unzip();
-            restored.extend(past);
-            let history = History { restored, ..recorded.into_history(states) };
-            account.broken.extend(judge(history, &folder, check::check).await);
-        }
-        Rest::Recovered(state) => {
-            let history = recorded.into_history(vec![state]);
-            account.broken.extend(judge(history, &folder, check::check_holdings).await);
-        }
-        // Without the nodes' final states there is nothing to judge.
-        Rest::Broken => {}
-    }
-    account.broken.truncate(TOLD);
-    Ok(account)
+    let broken = account.broken.into_iter().map(|text| problem("bitrot", text)).collect();
+    Runner { mishaps: account.mishaps, broken, is_recovered, ..runner }
+        .finish(run, recorded, states, restores)
+        .await
 }
 
 /// The script of a seed, and the dice for all other choices.
 fn draw(seed: u64, damaged: usize) -> (Script, Dice) {
     let mut dice = Dice::new(seed);
     (Script::draw(&mut dice.fork(), damaged), dice)
-}
-
-/// The checkers' findings, in words. The history stays in the folder if there are any.
-async fn judge(history: History, folder: &Path, check: fn(&History) -> Verdict) -> Vec<String> {
-    let folder = folder.to_owned();
-    let judging = tokio::task::spawn_blocking(move || {
-        let found = check(&history);
-        let saved = if found.passed() { Ok(()) } else { history.save(&folder).map(drop) };
-        let told = found.problems.iter().map(ToString::to_string);
-        told.chain(saved.err().map(|error| format!("{error:#}"))).collect()
-    });
-    judging.await.unwrap_or_else(|error| vec![format!("the checkers failed: {error}")])
 }
 
 /// Nodes that compare and read their data often, and send snapshots soon.

@@ -8,13 +8,14 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvorum_rig::dice::Dice;
 use tokio::task::JoinHandle;
 
+use super::rescue;
 use super::script::{During, Event, Hit, Script};
 use super::unreadable::unreadable;
-use super::{Account, rescue};
 use crate::cluster::{Cluster, Node, Way, read_records};
 use crate::flip::flip;
-use crate::history::{Moment, NodeId, NodeState, RestoredState};
+use crate::history::{Moment, Nanos, NodeId, NodeState, RestoredState};
 use crate::restores;
+use crate::timeline::{Kind, Mishap};
 use crate::workload::{Recorded, Shared, stock};
 
 /// Keys that lie there when the first bit flips, and how many are written at once.
@@ -32,9 +33,16 @@ const ELECTED: Duration = Duration::from_secs(6);
 /// How often it is looked.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// The events of a run, and the violations that were found outside the checkers.
+#[derive(Debug, Default)]
+pub(super) struct Account {
+    pub(super) mishaps: Vec<Mishap>,
+    pub(super) broken: Vec<String>,
+}
+
 /// A run that goes on.
-pub(super) struct Play {
-    cluster: Cluster,
+pub(super) struct Play<'c> {
+    cluster: &'c mut Cluster,
     script: Script,
     shared: Arc<Shared>,
     dice: Dice,
@@ -59,8 +67,8 @@ pub(super) enum Rest {
     Broken,
 }
 
-impl Play {
-    pub(super) fn new(cluster: Cluster, script: Script, shared: Arc<Shared>, dice: Dice) -> Self {
+impl<'c> Play<'c> {
+    pub(super) fn new(cluster: &'c mut Cluster, script: Script, shared: Arc<Shared>, dice: Dice) -> Self {
         Self {
             cluster,
             script,
@@ -108,6 +116,13 @@ impl Play {
         Ok(())
     }
 
+    /// Adds an event that ends now to the report's timeline.
+    fn record(&mut self, (fault, kind, rank): (&str, Kind, Option<usize>), begun: Nanos, detail: String) {
+        let (fault, ended) = (fault.to_owned(), self.cluster.now());
+        let nodes = rank.and_then(|rank| self.order.get(rank)).copied().into_iter().collect();
+        self.account.mishaps.push(Mishap { fault, kind, detail, nodes, count: 1, begun, ended });
+    }
+
     /// True if a majority was damaged, and people are told what to do about it.
     fn has_way_out(&self, status: &str) -> bool {
         self.script.hits.len() > 1 && status.contains("`kvorum recover`")
@@ -131,16 +146,18 @@ impl Play {
         let damage = damage.unwrap_or_else(|| "nothing".to_owned());
         node.note(&format!("damaged {damage}"))?;
         node.set_damage(damage.clone());
-        self.account.flipped.push(format!("node {} {}: {damage}", node.id, hit.during));
+        let detail = format!("node {} {}: {damage}", node.id, hit.during);
         if hit.during != During::Run && !starts_later {
             node.let_run();
         }
+        self.record(("bit-flip", Kind::BitFlip, Some(rank)), self.cluster.now(), detail);
         self.cluster.tick().await
     }
 
     async fn happen(&mut self, event: Event) -> Result<()> {
         let order = self.order.clone();
         let id = |rank: usize| order.get(rank).copied().unwrap_or_default();
+        let begun = self.cluster.now();
         let told = match event {
             Event::Return => {
                 self.let_run(2);
@@ -181,7 +198,7 @@ impl Play {
             }
             Event::Backup(rank) => self.back_up(rank).await,
         };
-        self.account.followed.push(told);
+        self.record(event.fault(), begun, told);
         // Some time for what it sets off.
         let pause = self.dice.millis(200, 2_000);
         self.cluster.tend(pause).await
@@ -287,13 +304,14 @@ impl Play {
     /// Starts all nodes anew, so that none has anything in memory, and waits until each of them is whole
     /// and can be read in full, now and as of an earlier revision.
     pub(super) async fn rest(&mut self) -> Rest {
-        let begun = Instant::now();
+        let (begun, restarted) = (Instant::now(), self.cluster.now());
         let started = self.cluster.stop().await.and_then(|()| self.cluster.heal());
         let mut seen = started.err().map(|error| format!("{error:#}")).unwrap_or_default();
         while begun.elapsed() < MENDED && !self.cluster.nodes().any(Node::is_given_up) && !self.is_stuck {
             match self.look().await {
                 Ok(states) => {
-                    self.account.mended_after = Some(begun.elapsed().as_secs());
+                    let detail = format!("all nodes were healthy {:.0?} after a restart", begun.elapsed());
+                    self.record(("restart", Kind::Restart, None), restarted, detail);
                     return Rest::Whole(states);
                 }
                 Err(error) => seen = format!("{error:#}"),
@@ -303,11 +321,12 @@ impl Play {
             }
         }
         let time = begun.elapsed();
-        let left = unreadable(&self.cluster, &self.recorded.operations).await;
+        let left = unreadable(self.cluster, &self.recorded.operations).await;
         let told = self.status().await;
         if self.is_stuck || self.has_way_out(&told) {
-            self.account.followed.push("`kvorum recover`, as `kvorum status` said".to_owned());
-            match rescue::recover(&mut self.cluster).await {
+            let detail = "`kvorum recover`, as `kvorum status` said".to_owned();
+            self.record(("recover", Kind::Maintenance, None), self.cluster.now(), detail);
+            match rescue::recover(self.cluster).await {
                 Ok(state) => return Rest::Recovered(state),
                 Err(error) => self.account.broken.push(format!("{error:#}")),
             }
@@ -363,12 +382,8 @@ impl Play {
 
     /// Ends all nodes; gives the account, and the backups that are to be good.
     pub(super) async fn end(mut self) -> (Account, Vec<PathBuf>) {
-        if let Err(error) = self.cluster.stop().await {
-            self.account.broken.push(format!("the nodes could not be stopped: {error:#}"));
-        }
-        self.cluster.search_logs();
+        self.cluster.shut_down().await;
         self.look_for_spread();
-        self.account.broken.append(&mut self.cluster.problems);
         (self.account, self.backups)
     }
 }

@@ -8,6 +8,7 @@ use std::fmt;
 use kvorum_rig::dice::Dice;
 
 use crate::flip::FileKind;
+use crate::timeline::Kind;
 
 /// Ranks of the nodes. One bit flips on the first, in runs of the other kind another one on the second.
 const NODES: usize = 3;
@@ -66,6 +67,21 @@ pub(super) enum Event {
     Snapshots,
     /// Somebody makes a backup through a node.
     Backup(usize),
+}
+
+impl Event {
+    /// Returns the event's name and category in the report, and the rank of its node (`None` for all).
+    pub(super) fn fault(self) -> (&'static str, Kind, Option<usize>) {
+        match self {
+            Self::Return => ("restart", Kind::Restart, Some(2)),
+            Self::Relief => ("kill-one", Kind::Kill, Some(1)),
+            Self::Restart(rank) => ("restart", Kind::Restart, Some(rank)),
+            Self::PowerCut => ("kill-all", Kind::Kill, None),
+            Self::Replace(rank) => ("membership", Kind::Membership, Some(rank)),
+            Self::Snapshots => ("snapshot", Kind::Maintenance, None),
+            Self::Backup(rank) => ("backup", Kind::Maintenance, Some(rank)),
+        }
+    }
 }
 
 impl Script {

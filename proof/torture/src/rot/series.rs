@@ -1,20 +1,18 @@
-//! Many short runs, some of them at once. A ledger tells which ones are done, so that a series that was
-//! broken off goes on where it was.
+//! A series of bit rot runs with consecutive seeds, several of them in parallel.
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::cell::RefCell;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Args;
 use futures_util::future::try_join_all;
-use tokio::sync::Mutex;
 
-use super::{Account, clear, draw, run, settings};
-use crate::ledger::{self, Ledger, Rotten};
-use crate::options::{random_seed, temporary};
+use super::{clear, draw, run, settings};
+use crate::options::{date, random_seed, temporary};
+use crate::report::Run;
+use crate::run::Ran;
 
 /// Ports of all runs, apart from those of other tests.
 const PORTS: Range<u16> = 20_000..27_000;
@@ -40,9 +38,6 @@ pub struct Series {
     /// Runs that go on at once
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     pub at_once: u16,
-    /// Add a line for each run to this ledger, and leave out those that it has of this commit
-    #[arg(long)]
-    pub ledger: Option<PathBuf>,
     /// Where the folders of runs go that broke a promise [default: a new folder for temporary files]
     #[arg(long, default_value_os_t = temporary(), hide_default_value = true)]
     pub folder: PathBuf,
@@ -54,33 +49,21 @@ pub struct Series {
     pub mutant: Option<String>,
 }
 
-/// The runs that are still to be made, and those that were.
-struct Progress {
-    seeds: Vec<u64>,
-    done: Vec<Rotten>,
-}
-
 impl Series {
-    /// Makes all runs that the ledger does not have, and hands each on as soon as it is over.
+    /// Executes all runs and passes each result to `tell`. Returns for each run whether it passed.
     ///
     /// # Errors
     /// When a run could not take place. A broken promise is no error.
-    pub async fn run(&self, tell: impl Fn(&Rotten, &Account)) -> Result<Vec<Rotten>> {
-        let known = self.ledger.as_deref().map(Ledger::load).transpose()?.unwrap_or_default();
-        let is_mine = |entry: &&Rotten| entry.commit == self.commit;
-        let known = known.rotten.iter().filter(is_mine).map(|entry| (entry.seed, entry.damaged));
-        let known: BTreeSet<_> = known.collect();
+    pub async fn run(&self, tell: impl Fn(&Ran)) -> Result<Vec<bool>> {
         let can_show = |seed: &u64| {
             self.mutant.as_ref().is_none_or(|it| draw(*seed, self.damaged(*seed)).0.can_show(it))
         };
-        let seeds: Vec<_> = (self.seed..u64::MAX).filter(can_show).take(self.runs as usize).collect();
-        let seeds =
-            seeds.into_iter().rev().filter(|seed| !known.contains(&(*seed, self.damaged(*seed) as u64)));
-        let progress = Mutex::new(Progress { seeds: seeds.collect(), done: Vec::new() });
+        let seeds = RefCell::new((self.seed..u64::MAX).filter(can_show).take(self.runs as usize));
         let begun = Instant::now();
-        let lanes = (0..self.at_once.max(1)).map(|lane| self.go_on(lane, begun, &progress, &tell));
-        try_join_all(lanes).await?;
-        Ok(progress.into_inner().done)
+        let has_time = |_: &u64| self.duration.is_none_or(|seconds| begun.elapsed().as_secs() < seconds);
+        let next_seed = || seeds.borrow_mut().next().filter(has_time);
+        let lanes = (0..self.at_once.max(1)).map(|lane| self.go_on(lane, &next_seed, &tell));
+        Ok(try_join_all(lanes).await?.concat())
     }
 
     fn damaged(&self, seed: u64) -> usize {
@@ -92,42 +75,25 @@ impl Series {
     async fn go_on(
         &self,
         lane: u16,
-        begun: Instant,
-        progress: &Mutex<Progress>,
-        tell: &impl Fn(&Rotten, &Account),
-    ) -> Result<()> {
+        next_seed: &impl Fn() -> Option<u64>,
+        tell: &impl Fn(&Ran),
+    ) -> Result<Vec<bool>> {
         let share = (PORTS.end - PORTS.start) / self.at_once.max(1);
         let first = PORTS.start + lane * share;
-        while self.duration.is_none_or(|seconds| begun.elapsed().as_secs() < seconds) {
-            let Some(seed) = progress.lock().await.seeds.pop() else { break };
+        let mut passed = Vec::new();
+        while let Some(seed) = next_seed() {
             let (folder, damaged) = (self.folder.join(seed.to_string()), self.damaged(seed));
             clear(&folder)?;
-            let date = ledger::date().context("asking `date` for the date")?;
-            let account = run(settings(self, &folder, seed, first..first + share), damaged).await?;
-            let entry = Rotten {
-                date,
-                commit: self.commit.clone(),
-                seed,
-                damaged: damaged as u64,
-                flipped: account.flipped.join("; "),
-                followed: account.followed.join("; "),
-                mended_after: account.mended_after,
-                broken: account.broken.len() as u64,
-            };
-            if account.broken.is_empty() {
+            let command = format!("./torture.sh rot --seed {seed} --runs 1 --damaged {damaged}");
+            let (commit, mutant) = (self.commit.clone(), self.mutant.clone());
+            let facts = Run { commit, date: date()?, nodes: 3, seed, duration: 0, command, mutant };
+            let ran = run(settings(self, &folder, seed, first..first + share), damaged, facts).await?;
+            if ran.verdict.problems.is_empty() {
                 clear(&folder)?;
-            } else {
-                let path = folder.join("broken.txt");
-                let text = [&account.flipped[..], &account.followed, &account.broken].concat().join("\n\n");
-                fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
             }
-            tell(&entry, &account);
-            let mut progress = progress.lock().await;
-            if let Some(ledger) = self.ledger.as_ref().filter(|_| self.mutant.is_none()) {
-                ledger::append_rotten(ledger, entry.clone())?;
-            }
-            progress.done.push(entry);
+            tell(&ran);
+            passed.push(ran.verdict.problems.is_empty());
         }
-        Ok(())
+        Ok(passed)
     }
 }
