@@ -172,14 +172,14 @@ torture() {
         step "torture: seed $seed" run_torture run --duration 120 --seed "$seed" \
             --preload "${BINARY%/*}/libkvorum_torture_preload.so"
     done
-    step 'torture: flipped bits' run_torture rot --damaged 1 --seed 5000 --runs 30 --duration 100
+    step 'torture: flipped bits' run_torture bitrot --corrupt 1 --seed 5000 --runs 30 --duration 100
     step 'torture: the page of a run' run_tests kvorum_torture lib --ignored report::
 }
 
 run_torture() {
     local folder
     folder=$(mktemp -d)
-    if "$BINARY-torture" "$@" --binary "$BINARY" --folder "$folder" || [[ -n ${told_to_end-} ]]; then
+    if "$BINARY-torture" "$@" --binary "$BINARY" --dir "$folder" || [[ -n ${told_to_end-} ]]; then
         rm -rf "$folder"
     else
         say "what is left of the torture: $folder"

@@ -6,9 +6,9 @@
 #   ./torture.sh --faults kill-leader,one-way only these
 #   ./torture.sh --restores 60                more moments out of the cluster's archive
 #   ./torture.sh --each 1                     each fault once by itself
-#   ./torture.sh rot --runs 500            flips bits in data files, in many short runs
+#   ./torture.sh bitrot --runs 500         flips bits in data files, in many short runs
 #   ./torture.sh mutants                      builds that have a planted bug must be caught
-#   ./torture.sh check FOLDER                 judges a recorded run again
+#   ./torture.sh check DIR                    judges a recorded run again
 #   ./torture.sh faults                       lists all faults
 #   ./torture.sh --help                       everything else
 #
@@ -42,8 +42,8 @@ case ${1:-} in
     check | faults) exec "$TORTURE" "$@" ;;
 esac
 commit=$(git -C "$ROOT" describe --always --dirty --abbrev=10 2>/dev/null || printf 'unknown')
-if [[ ${1:-} == rot ]]; then
+if [[ ${1:-} == bitrot ]]; then
     shift
-    exec "$TORTURE" rot --binary "$KVORUM_BIN" --commit "$commit" "$@"
+    exec "$TORTURE" bitrot --binary "$KVORUM_BIN" --commit "$commit" "$@"
 fi
 exec "$TORTURE" run --binary "$KVORUM_BIN" --preload "$PRELOAD" --commit "$commit" "$@"

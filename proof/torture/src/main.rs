@@ -34,9 +34,11 @@ enum Command {
     /// Judge a run again from what its folder holds
     Check {
         /// The folder of the run
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
     /// Flip bits in files of nodes, in many short runs, and see that nothing is lost
+    #[command(name = "bitrot")]
     Rot(Series),
     /// Show that builds with a planted bug are caught
     Mutants(MutantArgs),
@@ -69,7 +71,7 @@ struct MutantArgs {
 }
 
 /// In the place of faults: short runs with flipped bits, so many after one another.
-const ROT: &str = "rot";
+const ROT: &str = "bitrot";
 const ROT_RUNS: u64 = 6;
 
 /// The planted bugs of the server, and the faults that can show each. All faults together
@@ -83,7 +85,7 @@ const MUTANTS: [(&str, &str); 12] = [
     ("watch-gap", "compact,kill-one,drop-connections"),
     ("torn-install", "wipe,membership,partition,kill-one,snapshot"),
     ("deposed-lessor", "pause-leader,isolate-leader,one-way-leader"),
-    ("unchecked-txn", "take-right"),
+    ("unchecked-txn", "revoke-permission"),
     ("archive-gap", "kill-leader,isolate-leader,transfer"),
     ("take-over-unread", ROT),
     ("vote-after-loss", ROT),

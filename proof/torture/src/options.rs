@@ -36,7 +36,7 @@ pub struct Options {
     #[arg(long, value_name = "TIMES")]
     pub each: Option<usize>,
     /// Disks say that they have synced and have not, so that a loss of power must break a promise
-    #[arg(long)]
+    #[arg(long = "ignore-fsync")]
     pub lying_disks: bool,
     /// Whether nodes require a login, and clients are users [default: by the seed]
     #[arg(long)]
@@ -54,7 +54,7 @@ pub struct Options {
     #[arg(long, default_value_t = 10)]
     pub restores: u64,
     /// Where the folders of runs go [default: a new folder for temporary files]
-    #[arg(long, default_value_os_t = temporary(), hide_default_value = true)]
+    #[arg(long = "dir", value_name = "DIR", default_value_os_t = temporary(), hide_default_value = true)]
     pub folder: PathBuf,
     /// The commit of the server, for the report
     #[arg(long, default_value = "unknown")]
@@ -87,9 +87,9 @@ impl Options {
         // Apart from the draw of the nodes, which they must not follow.
         let is_guarded = self.each.is_some() || Dice::new(!seed).fork().chance(50);
         let is_only = |name| matches!(faults.as_slice(), [fault] if fault.name == name);
-        let has_users = self.users.unwrap_or(is_guarded || is_only("take-right"));
+        let has_users = self.users.unwrap_or(is_guarded || is_only("revoke-permission"));
         let has_tls = self.tls.unwrap_or(is_guarded || is_only("replace-certificate"));
-        faults.retain(|fault| has_users || fault.name != "take-right");
+        faults.retain(|fault| has_users || fault.name != "revoke-permission");
         faults.retain(|fault| has_tls || fault.name != "replace-certificate");
         let Self { duration, clients, pause, restores, .. } = self;
         let mut command = format!(
@@ -98,7 +98,7 @@ impl Options {
             names.join(",")
         );
         command.extend(self.each.map(|times| format!(" --each {times}")));
-        command.extend(self.lying_disks.then_some(" --lying-disks"));
+        command.extend(self.lying_disks.then_some(" --ignore-fsync"));
         let date = date()?;
         let (commit, mutant) = (self.commit.clone(), mutant.map(str::to_owned));
         let facts = Run { commit, date, nodes: nodes as usize, seed, duration: 0, command, mutant };

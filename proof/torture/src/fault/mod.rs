@@ -120,7 +120,7 @@ impl Fault {
         // One client asks for thousands of things at once.
         Self::new("burst", Kind::Load, Alone, load::burst),
         // A user's right is taken away and given back, under load.
-        Self::new("take-right", Kind::Maintenance, Any, load::take_right),
+        Self::new("revoke-permission", Kind::Maintenance, Any, load::take_right),
         // Certificates are replaced, and then revoked, under load.
         Self::new("replace-certificate", Kind::Maintenance, Alone, members::replace_certificate),
     ];

@@ -33,13 +33,14 @@ pub struct Series {
     #[arg(long)]
     pub duration: Option<u64>,
     /// On how many of three nodes bits flip, 1 or 2 [default: by the seed]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+    #[arg(long = "corrupt", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=2))]
     pub damaged: Option<u8>,
     /// Runs that go on at once
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
+    #[arg(long = "jobs", value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=50))]
     pub at_once: u16,
     /// Where the folders of runs go that broke a promise [default: a new folder for temporary files]
-    #[arg(long, default_value_os_t = temporary(), hide_default_value = true)]
+    #[arg(long = "dir", value_name = "DIR", default_value_os_t = temporary(), hide_default_value = true)]
     pub folder: PathBuf,
     /// The commit of the server
     #[arg(long, default_value = "unknown")]
@@ -84,7 +85,7 @@ impl Series {
         while let Some(seed) = next_seed() {
             let (folder, damaged) = (self.folder.join(seed.to_string()), self.damaged(seed));
             clear(&folder)?;
-            let command = format!("./torture.sh rot --seed {seed} --runs 1 --damaged {damaged}");
+            let command = format!("./torture.sh bitrot --seed {seed} --runs 1 --corrupt {damaged}");
             let (commit, mutant) = (self.commit.clone(), self.mutant.clone());
             let facts = Run { commit, date: date()?, nodes: 3, seed, duration: 0, command, mutant };
             let ran = run(settings(self, &folder, seed, first..first + share), damaged, facts).await?;
