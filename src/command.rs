@@ -36,27 +36,12 @@ pub use txn::{Compare, DeleteOp, MAX_TXN_DEPTH, Op, PutOp, Relation, Target, Txn
 /// Every command begins with the level that it needs, and a cluster has one that all its
 /// members have agreed on (`members/feature_level.rs`). What needs a higher one is not
 /// proposed, and where it is met in a log all the same, the node stops rather than diverge.
-pub const FEATURE_LEVEL: u8 = 6;
+pub const FEATURE_LEVEL: u8 = 1;
 /// The highest revision that revisions can be moved on to: half of what programs that read JSON
 /// keep exact, so that the other half is left for writes.
 pub const MAX_BUMPED_REVISION: i64 = 1 << 52;
 /// The level of a cluster that never agreed on another.
 pub const FIRST_FEATURE_LEVEL: u8 = 1;
-/// The level from which on commands name who asked for them, and users and roles exist.
-pub const NAMED_LEVEL: u8 = 2;
-/// The level from which on commands may share a log entry.
-pub const SHARING_LEVEL: u8 = 2;
-/// The level from which on there are quotas.
-pub const QUOTA_LEVEL: u8 = 2;
-/// The level from which on members have cards.
-pub const CARD_LEVEL: u8 = 3;
-/// The level from which on members show each other passes, and not their key.
-pub const PASS_LEVEL: u8 = 4;
-/// The level from which on members can move to another address.
-pub const MOVE_LEVEL: u8 = 5;
-/// The level from which idempotency keys may carry a stamp. As the first byte of a command it means that a
-/// stamp precedes the command, so no other form may use it.
-pub const STAMP_LEVEL: u8 = 6;
 
 /// What a write demands of the key before it happens (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,31 +219,29 @@ impl Write {
     pub fn traits(&self) -> Traits<'_> {
         use CallKind::{Administration, Writes};
         use Subject::{Key, Lease, NewLease, Nodes, Store};
-        let (subject, effect, calls, level) = match self {
+        let (subject, effect, calls) = match self {
             Self::Put { key, value, lease } => {
-                (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes, 1)
+                (Key { key, value_bytes: value.len(), lease: *lease }, Effect::Adds, Writes)
             }
-            Self::Delete { key } => (Key { key, value_bytes: 0, lease: 0 }, Effect::Changes, Writes, 1),
-            Self::Txn(txn) => (Subject::Txn(txn), Effect::Changes, Writes, 1),
-            Self::LeaseGrant { .. } => (NewLease, Effect::Adds, Writes, 1),
-            Self::LeaseRevoke { id } => (Lease(*id), Effect::Changes, Administration, 1),
-            Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration, 1),
-            Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. } => {
-                (Store, Effect::None, Administration, 1)
+            Self::Delete { key } => (Key { key, value_bytes: 0, lease: 0 }, Effect::Changes, Writes),
+            Self::Txn(txn) => (Subject::Txn(txn), Effect::Changes, Writes),
+            Self::LeaseGrant { .. } => (NewLease, Effect::Adds, Writes),
+            Self::LeaseRevoke { id } => (Lease(*id), Effect::Changes, Administration),
+            Self::Compact { .. } | Self::BumpRevision { .. } => (Store, Effect::Compacts, Administration),
+            Self::Alarm { kind: AlarmKind::NoSpace | AlarmKind::Corrupt, .. }
+            | Self::Access(_)
+            | Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
+                (Store, Effect::None, Administration)
             }
             Self::Alarm { kind: AlarmKind::LowDisk, .. }
             | Self::LeaseRenew { .. }
             | Self::LeaseTick { .. }
-            | Self::FeatureLevel { .. } => (Nodes, Effect::None, Administration, 1),
-            Self::Access(_) => (Store, Effect::None, Administration, NAMED_LEVEL),
-            Self::Login { .. } => (Nodes, Effect::None, Administration, NAMED_LEVEL),
-            Self::Quota(QuotaChange::Set { .. } | QuotaChange::Remove { .. }) => {
-                (Store, Effect::None, Administration, QUOTA_LEVEL)
-            }
-            Self::Quota(QuotaChange::Count { .. }) => (Nodes, Effect::None, Administration, QUOTA_LEVEL),
-            Self::Member(MemberChange::Move { .. }) => (Nodes, Effect::None, Administration, MOVE_LEVEL),
-            Self::Member(_) => (Nodes, Effect::None, Administration, CARD_LEVEL),
+            | Self::FeatureLevel { .. }
+            | Self::Login { .. }
+            | Self::Quota(QuotaChange::Count { .. })
+            | Self::Member(_) => (Nodes, Effect::None, Administration),
         };
+        let level = FIRST_FEATURE_LEVEL;
         // To renew twice does no harm.
         Traits { subject, effect, calls, level, is_repeated: matches!(self, Self::LeaseRenew { .. }) }
     }
@@ -344,25 +327,10 @@ impl Command {
         self
     }
 
-    /// The feature level that it needs, apart from its stamp.
-    fn feature_level(&self) -> u8 {
-        match self.author {
-            Author::Anyone => self.write.traits().level,
-            Author::Operator | Author::User { .. } => self.write.traits().level.max(NAMED_LEVEL),
-        }
-    }
-
     /// The bytes that go into the log.
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
-        if let Some(stamp) = self.idempotency.as_ref().and_then(|idempotency| idempotency.stamp) {
-            out.tag(STAMP_LEVEL).field(&stamp);
-        }
-        let level = self.feature_level();
-        out.push(level);
-        if level >= NAMED_LEVEL {
-            out.field(&self.author);
-        }
+        out.tag(self.write.traits().level).field(&self.author);
         out.field(&self.condition).field(&self.idempotency).field(&self.write);
         Proposal(out.into())
     }
@@ -434,26 +402,18 @@ fn read_condition(r: &mut Reader) -> Result<Option<Condition>, DecodeError> {
 
 impl Encode for Idempotency {
     fn encode_to(&self, out: &mut Vec<u8>) {
-        out.field(&self.token).field(&self.proposed_at_ms).field(&self.expires_at_ms);
+        // The times come last, where `Proposal::proposed_at` overwrites them.
+        out.field(&self.token).field(&self.stamp).field(&self.proposed_at_ms).field(&self.expires_at_ms);
     }
 }
 
-/// Reads the stamp that precedes a command, if there is one.
-fn read_stamp(r: &mut Reader) -> Result<Option<u64>, DecodeError> {
-    if r.clone().u8("feature level")? != STAMP_LEVEL {
-        return Ok(None);
-    }
-    r.u8("feature level")?;
-    r.u64("stamp").map(Some)
-}
-
-fn read_idempotency(r: &mut Reader, stamp: Option<u64>) -> Result<Option<Idempotency>, DecodeError> {
+fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> {
     r.option("idempotency", |r| {
         Ok(Idempotency {
             token: r.bytes("idempotency token")?,
+            stamp: r.option("stamp", |r| r.u64("stamp"))?,
             proposed_at_ms: r.u64("proposal time")?,
             expires_at_ms: r.u64("expiry time")?,
-            stamp,
         })
     })
 }
@@ -467,14 +427,14 @@ struct Head {
 
 /// Reads the level and who asked.
 fn read_origin(r: &mut Reader) -> Result<Author, DecodeError> {
-    if r.u8("feature level")? < NAMED_LEVEL { Ok(Author::Anyone) } else { read_author(r) }
+    r.u8("feature level")?;
+    read_author(r)
 }
 
 /// Reads all that stands before the write.
 fn read_head(r: &mut Reader) -> Result<Head, DecodeError> {
-    let stamp = read_stamp(r)?;
     let (author, condition) = (read_origin(r)?, read_condition(r)?);
-    Ok(Head { author, condition, idempotency: read_idempotency(r, stamp)? })
+    Ok(Head { author, condition, idempotency: read_idempotency(r)? })
 }
 
 /// An encoded [`Command`], or several that share a log entry (`command/entry.rs`): what Openraft
@@ -497,44 +457,29 @@ impl Proposal {
 
     /// The feature level that the command needs.
     pub fn feature_level(&self) -> u8 {
-        let first = |bytes: &[u8]| bytes.first().copied().unwrap_or_default();
-        first(&self.0).max(first(self.unstamped()))
-    }
-
-    /// Returns the bytes that the command would have without a stamp.
-    fn unstamped(&self) -> &[u8] {
-        match self.0.split_first() {
-            Some((&STAMP_LEVEL, rest)) => rest.get(size_of::<u64>()..).unwrap_or_default(),
-            Some(_) | None => &self.0,
-        }
+        self.0.first().copied().unwrap_or_default()
     }
 
     /// Identifies what the command asks for and who did, apart from its token, times and stamp. By the
     /// bytes in the log: they are the same for all replicas, whatever each release would write.
     pub fn fingerprint(&self) -> u64 {
-        let bytes = self.0.slice_ref(self.unstamped());
+        let bytes = &self.0;
         let mut r = Reader::new(bytes.clone());
         let read = |r: &Reader| bytes.len() - r.remaining();
         let origin = read_origin(&mut r);
         let begun = read(&r);
         let condition = origin.and_then(|author| Ok((author, read_condition(&mut r)?)));
         let condition_end = read(&r);
-        let token = condition.and_then(|(author, _)| Ok((author, read_idempotency(&mut r, None)?)));
+        let token = condition.and_then(|(author, _)| Ok((author, read_idempotency(&mut r)?)));
         // What does not decode is never carried out.
         let (author, behind) = match token {
             Ok((author, _)) => (author, bytes.slice(read(&r)..)),
             Err(_) => (Author::Anyone, Bytes::new()),
         };
-        let before = match author {
-            Author::Anyone => bytes.slice(..condition_end),
-            // The rules may change before the same is asked for again.
-            Author::Operator | Author::User { .. } => {
-                let mut before = bytes.slice(..1).to_vec();
-                before.field(&author.at_no_revision());
-                before.extend_from_slice(&bytes.slice(begun..condition_end));
-                before.into()
-            }
-        };
+        let mut before = vec![self.feature_level()];
+        // The auth revision may change between two attempts of the same write.
+        before.field(&author.at_no_revision());
+        before.extend_from_slice(&bytes.slice(begun..condition_end));
         XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&before), &behind)
     }
 
@@ -557,9 +502,7 @@ impl Proposal {
     /// Reads the command; keys and values share the proposal's memory.
     pub fn decode(&self) -> Result<Command, DecodeError> {
         let mut r = Reader::new(self.0.clone());
-        let mut unstamped = r.clone();
-        read_stamp(&mut unstamped)?;
-        let level = unstamped.u8("feature level")?;
+        let level = r.clone().u8("feature level")?;
         if !(FIRST_FEATURE_LEVEL..=FEATURE_LEVEL).contains(&level) {
             return Err(DecodeError::Version { what: "command", found: level, known: FEATURE_LEVEL });
         }

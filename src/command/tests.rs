@@ -265,16 +265,11 @@ proptest! {
     #[test]
     fn a_kind_of_write_keeps_the_level_at_which_a_build_first_knew_it(command in commands()) {
         let proposal = Command::of(command.write).encode();
-        // Behind the level, who asks (from level 2 on), and two options that are absent.
-        let place = if proposal.feature_level() == 1 { 3 } else { 4 };
-        let level = match proposal.as_bytes()[place] {
-            1..=11 => 1,
-            12..=14 => 2,
-            // The announcement of a move.
-            15 if proposal.as_bytes()[place + 1] == 3 => 5,
-            15 => 3,
-            // Builds with the levels above are in use, and refuse it where newer ones carry it out.
-            _ => 7,
+        // The tag follows the level, the author and two absent options.
+        let level = match proposal.as_bytes()[4] {
+            1..=15 => 1,
+            // A release at a lower level would reject a new kind of write that newer members apply.
+            _ => 2,
         };
         prop_assert_eq!(proposal.feature_level(), level);
     }
@@ -311,15 +306,15 @@ proptest! {
 #[test]
 fn a_command_begins_with_the_feature_level_that_it_needs() {
     let proposal = Command::put("k", "v").encode();
-    let written = [[1, 0, 0, 1].as_slice(), b"\x01\0\0\0k", &[0; 8], b"\x01\0\0\0v"].concat();
+    let written = [[1, 0, 0, 0, 1].as_slice(), b"\x01\0\0\0k", &[0; 8], b"\x01\0\0\0v"].concat();
     assert_eq!(proposal.as_bytes(), &written);
     assert_eq!(proposal.feature_level(), 1);
     let user = Author::User { name: "bob".to_owned(), at: 7 };
     let named = Command::put("k", "v").by(user).encode();
-    let origin = [[2, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
-    assert_eq!(named.as_bytes(), &[&origin, &written[1..]].concat());
+    let origin = [[1, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
+    assert_eq!(named.as_bytes(), &[&origin, &written[2..]].concat());
     let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
-    let newer = Proposal::from_bytes(vec![found, 0, 0, 1].into());
+    let newer = Proposal::from_bytes(vec![found, 0, 0, 0, 1].into());
     assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
     assert_eq!(newer.feature_level(), found);
 }
@@ -328,7 +323,7 @@ fn a_command_begins_with_the_feature_level_that_it_needs() {
 fn changes_of_quotas_are_sent_as_the_format_description_has_them() {
     let prefix = || Bytes::from_static(b"a/");
     // The level, anybody, no condition, no token, the kind of the write.
-    let head: [u8; 5] = [2, 0, 0, 0, 14];
+    let head: [u8; 5] = [1, 0, 0, 0, 14];
     let sent = |change, written: &[u8]| {
         let proposal = Command::of(Write::Quota(change)).encode();
         assert_eq!(proposal.as_bytes(), &[head.as_slice(), written].concat());
@@ -349,7 +344,7 @@ fn changes_of_quotas_are_sent_as_the_format_description_has_them() {
 fn cards_of_members_are_sent_as_the_format_has_it() {
     let sent = |change, written: &[u8]| {
         let proposal = Command::of(Write::Member(change)).encode();
-        assert_eq!(proposal.as_bytes(), &[[3, 0, 0, 0, 15].as_slice(), written].concat());
+        assert_eq!(proposal.as_bytes(), &[[1, 0, 0, 0, 15].as_slice(), written].concat());
     };
     let card = MemberCard {
         name: "a".to_owned(),
@@ -362,7 +357,7 @@ fn cards_of_members_are_sent_as_the_format_has_it() {
     sent(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
     let moved = MemberChange::Move { expected: None, next: Some(MemberMove { id: 7, addr: "a".to_owned() }) };
     let proposal = Command::of(Write::Member(moved)).encode();
-    assert_eq!(&proposal.as_bytes()[..], b"\x05\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
+    assert_eq!(&proposal.as_bytes()[..], b"\x01\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
 }
 
 #[test]
@@ -375,7 +370,7 @@ fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
     let put = || Command::put("k", "v");
     assert_eq!(with("a", 1, put()), with("longer", 2, put()));
     // Stored with each token, so fixed for good.
-    assert_eq!(with("a", 1, put()), 1_366_803_556_967_643_697);
+    assert_eq!(with("a", 1, put()), 433_988_968_559_640_562);
     for other in [Command::put("k", "w"), Command::delete("k"), put().only_if(Condition::Exists)] {
         assert_ne!(with("a", 1, other), with("a", 1, put()));
     }
@@ -402,19 +397,14 @@ fn transactions_are_nested_only_so_deep() {
 }
 
 #[test]
-fn stamp_precedes_the_unchanged_command_and_is_not_fingerprinted() {
+fn stamp_follows_the_idempotency_key_and_is_not_fingerprinted() {
     let encode = |stamp| {
         let idempotency = Idempotency { token: "t".into(), proposed_at_ms: 1, expires_at_ms: 9, stamp };
         Command { idempotency: Some(idempotency), ..Command::put("k", "v") }.encode()
     };
     let (plain, stamped) = (encode(None), encode(Some(7)));
-    let prefix = [6, 7, 0, 0, 0, 0, 0, 0, 0].as_slice();
-    assert_eq!(stamped.as_bytes(), &[prefix, plain.as_bytes()].concat());
+    assert!(plain.as_bytes().starts_with(b"\x01\0\0\x01\x01\0\0\0t\0\x01"));
+    assert!(stamped.as_bytes().starts_with(b"\x01\0\0\x01\x01\0\0\0t\x01\x07\0\0\0\0\0\0\0\x01"));
     assert_eq!(stamped.fingerprint(), plain.fingerprint());
     assert_eq!(stamped.small_writes(), Some(1));
-
-    let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
-    let newer = Proposal::from_bytes([prefix, &[found, 0, 0, 1]].concat().into());
-    assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
-    assert_eq!(newer.feature_level(), found);
 }

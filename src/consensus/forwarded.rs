@@ -34,13 +34,10 @@ impl Consensus {
                 ForwardResponse::Write { results, applied_index }
             }
             ForwardRequest::ReadLogId => ForwardResponse::ReadLogId(self.confirm_for(sender).await),
-            ForwardRequest::ReadIndex => {
-                ForwardResponse::ReadIndex(self.confirm_for(sender).await.map(|read| read.index))
-            }
             ForwardRequest::Committed => {
                 let committed = self.read_index.committed_lately();
                 let is_stranger = committed.is_ok() && self.is_stranger(sender);
-                ForwardResponse::ReadIndex(if is_stranger { Err(ForwardError::NotMember) } else { committed })
+                ForwardResponse::Committed(if is_stranger { Err(ForwardError::NotMember) } else { committed })
             }
         }
     }

@@ -82,7 +82,7 @@ impl Consensus {
         let counters = Arc::new(ConsensusCounters::default());
         let view = view::follow(raft, runtime, Arc::clone(&counters));
         let clock = TokenClock::new(store.clone(), view.clone());
-        let proposer = proposer::start(raft.clone(), store.clone(), clock, runtime, node.patience());
+        let proposer = proposer::start(raft.clone(), clock, runtime, node.patience());
         let forwarder = forwarder::start(
             transport.clone(),
             view.clone(),

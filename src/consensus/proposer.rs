@@ -10,9 +10,8 @@ use tokio::time::Instant;
 use super::token_clock::TokenClock;
 use super::view::leader_of;
 use super::write_queue::{Bounds, Waiting, WriteQueue};
-use crate::command::{Proposal, SHARING_LEVEL};
+use crate::command::Proposal;
 use crate::openraft_network::forward::ForwardError;
-use crate::store::StateMachineStore;
 use crate::tasks::Handle;
 use crate::{Raft, TypeConfig};
 
@@ -22,24 +21,12 @@ const BOUNDS: Bounds = Bounds { enough: 1_024, writes: 4_096, bytes: 4 << 20 };
 
 /// The way of writes into the log of the leader. On a node that does not lead they
 /// are refused.
-pub(super) fn start(
-    raft: Raft,
-    store: StateMachineStore,
-    clock: TokenClock,
-    runtime: &Handle,
-    deadline: Duration,
-) -> WriteQueue {
+pub(super) fn start(raft: Raft, clock: TokenClock, runtime: &Handle, deadline: Duration) -> WriteQueue {
     WriteQueue::start(runtime, BOUNDS, move |proposals, waiting| {
         // As late as can be: what waited longer may have waited for another leader.
         let now = clock.read();
         let proposals: Vec<_> = proposals.into_iter().map(|proposal| proposal.proposed_at(now)).collect();
-        // Members of an older release know no entries with several commands.
-        let entries = if store.store().feature_level() >= SHARING_LEVEL {
-            Proposal::sharing_entries(proposals)
-        } else {
-            proposals.into_iter().map(|proposal| (proposal, 1)).collect()
-        };
-        propose(raft.clone(), entries, waiting, deadline)
+        propose(raft.clone(), Proposal::sharing_entries(proposals), waiting, deadline)
     })
 }
 

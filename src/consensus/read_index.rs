@@ -14,7 +14,6 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -30,9 +29,8 @@ use super::view::View;
 use crate::local::LocalNode;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
-use crate::openraft_network::transport::{CallError, Purpose};
+use crate::openraft_network::transport::Purpose;
 use crate::store::RocksLogStore;
-use crate::store::log_codec::LeaderId;
 use crate::tasks::{self, Handle};
 use crate::{LogId, NodeId, Raft};
 
@@ -142,9 +140,8 @@ impl ReadIndex {
         let leads = self.inner.view.borrow().leader == Some(self.inner.transport.node_id());
         let read = self.join(if leads { Which::Led } else { Which::Own }, reader).await?;
         // Once a later leader has committed an entry, only a quorum with a rolled-back node confirms this
-        // one. Term 0 stands for a leader of an older build, which does not name itself.
-        if read.leader_id.term > 0 && committed.is_some_and(|committed| committed.leader_id > read.leader_id)
-        {
+        // one.
+        if committed.is_some_and(|committed| committed.leader_id > read.leader_id) {
             return Err(ForwardError::Unavailable(format!(
                 "this node has committed entries of a later term than leader {} has; a node was rolled back",
                 read.leader_id.node_id
@@ -357,24 +354,26 @@ impl ReadIndex {
 
     /// Asks `leader` the same.
     pub(super) async fn ask_committed(&self, leader: NodeId, addr: &str) -> Committed {
-        let committed = self.ask_for(&ForwardRequest::Committed, leader, addr).await?;
-        committed.map(|committed| committed.index).ok_or_else(|| misunderstood(leader))
+        match self.ask_for(&ForwardRequest::Committed, leader, addr).await? {
+            ForwardResponse::Committed(index) => index,
+            ForwardResponse::ReadLogId(_) | ForwardResponse::Write { .. } => Err(misunderstood(leader)),
+        }
     }
 
     async fn ask(&self, leader: NodeId, addr: &str) -> Confirmation {
-        if let Some(read) = self.ask_for(&ForwardRequest::ReadLogId, leader, addr).await? {
-            return Ok(read);
+        match self.ask_for(&ForwardRequest::ReadLogId, leader, addr).await? {
+            ForwardResponse::ReadLogId(read) => read,
+            ForwardResponse::Committed(_) | ForwardResponse::Write { .. } => Err(misunderstood(leader)),
         }
-        self.ask_for(&ForwardRequest::ReadIndex, leader, addr).await?.ok_or_else(|| misunderstood(leader))
     }
 
-    /// Sends `request` to `leader`. Returns `None` if that runs an older build, which does not know the request.
+    /// Sends `request` to `leader` and decodes the response.
     async fn ask_for(
         &self,
         request: &ForwardRequest,
         leader: NodeId,
         addr: &str,
-    ) -> Result<Option<LogId>, ForwardError> {
+    ) -> Result<ForwardResponse, ForwardError> {
         let body = request.encode();
         let transport = &self.inner.transport;
         let call = transport.call_as(
@@ -389,18 +388,8 @@ impl ReadIndex {
         let Some(answer) = unless_deposed(self.inner.view.clone(), leader, call).await else {
             return Err(ForwardError::NotLeader { leader: None });
         };
-        if let Err(CallError::Refused { status: StatusCode::BAD_REQUEST, .. }) = answer {
-            return Ok(None);
-        }
         let answer = answer.map_err(|error| to_forward_error(&error))?;
-        match ForwardResponse::decode(answer) {
-            Ok(ForwardResponse::ReadLogId(read)) => read.map(Some),
-            // No leader is below this one, so only the index counts.
-            Ok(ForwardResponse::ReadIndex(index)) => {
-                index.map(|index| Some(LogId::new(LeaderId { term: 0, node_id: 0 }, index)))
-            }
-            Ok(ForwardResponse::Write { .. }) | Err(_) => Err(misunderstood(leader)),
-        }
+        ForwardResponse::decode(answer).map_err(|_| misunderstood(leader))
     }
 }
 

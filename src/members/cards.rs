@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::Members;
 use crate::NodeId;
-use crate::command::{CARD_LEVEL, MemberCard, MemberChange, Write, place_of};
+use crate::command::{MemberCard, MemberChange, Write, place_of};
 use crate::consensus::view::View;
 use crate::openraft_network::forward::ManageRequest;
 use crate::openraft_network::transport::ANY_NODE;
@@ -31,7 +31,7 @@ pub(super) async fn run(members: Weak<Members>, mut view: watch::Receiver<View>)
     // Nothing but the end of Raft ends this wait.
     while tokio::time::timeout(PAUSE, view.wait_for(|_| false)).await.is_err() {
         let Some(members) = members.upgrade() else { return };
-        if members.can_change_cards() {
+        if members.consensus.has_leader() {
             members.keep_own_card().await;
             if members.consensus.is_leader() {
                 members.look_for_awaited(&mut told).await;
@@ -54,7 +54,7 @@ impl Members {
     /// # Cancel safety
     /// May be dropped: they get to know it a little later.
     pub async fn introduced(&self) {
-        while !(self.can_change_cards() && self.keep_own_card().await) {
+        while !(self.consensus.has_leader() && self.keep_own_card().await) {
             tokio::time::sleep(SHORT_PAUSE).await;
         }
     }
@@ -70,10 +70,6 @@ impl Members {
         let is_right = card.peer_urls.iter().any(is_there);
         let peer_urls = if is_right { card.peer_urls } else { vec![self.node.peer_url(addr)] };
         MemberCard { peer_urls, ..card }
-    }
-
-    fn can_change_cards(&self) -> bool {
-        self.node.feature_level() >= CARD_LEVEL && self.consensus.has_leader()
     }
 
     /// Says whether the members know this node by its card, and has them know it if not.

@@ -190,8 +190,8 @@ impl Members {
         let Ok(_one_at_a_time) = self.changing.try_lock() else {
             return Err(in_progress());
         };
-        // A new cluster raises its feature level just when the next nodes are to join: that is no
-        // change that anybody made, and over soon.
+        // The leader holds this lock briefly while it raises the feature level. That is not a conflicting
+        // membership change, so the request waits instead of failing.
         let _members = self.joining.lock().await;
         match request {
             ManageRequest::AddLearner { id, addr, votes } => {

@@ -115,7 +115,7 @@ impl ConfigCheck {
     }
 }
 
-/// Compares one setting. Members that omit it are skipped: it has no effect there, or their release is older.
+/// Compares one setting. Members that omit it are skipped: it has no effect there, or their release lacks it.
 fn mismatch(setting: &str, reports: &[Report<'_>]) -> Option<Mismatch> {
     let mut groups: Vec<(&str, Vec<Report<'_>>)> = Vec::new();
     for (report, value) in reports.iter().filter_map(|report| Some((*report, report.value(setting)?))) {

@@ -68,7 +68,7 @@ pub struct Introduction {
     /// True if it does not vote, for it may lack what it once confirmed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub abstains: bool,
-    /// The members as it knows them; absent without a cluster, and from an older release.
+    /// The members as it knows them; absent without a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roster: Option<Roster>,
     /// Names the cluster that it was started to form with others; absent if it was not.

@@ -26,7 +26,6 @@ pub struct Status {
     /// The release.
     pub version: String,
     /// The feature level that all members of the cluster have agreed on.
-    #[serde(default)]
     pub feature_level: u8,
     /// The address at which peers reach it.
     pub addr: String,
@@ -68,24 +67,19 @@ pub struct Status {
     /// Bytes of its data on disk.
     pub data_bytes: u64,
     /// Bytes that are free on the disk of its data folder.
-    #[serde(default)]
     pub disk_free_bytes: u64,
     /// Bytes of that disk.
-    #[serde(default)]
     pub disk_total_bytes: u64,
     /// Free bytes below which the cluster refuses what adds data.
-    #[serde(default)]
     pub disk_reserve_bytes: u64,
     /// Bytes of memory in use.
     pub resident_bytes: u64,
     /// Seconds since it started.
     pub uptime_seconds: u64,
     /// The raised alarms that it knows of.
-    #[serde(default)]
     pub alarms: Vec<RaisedAlarm>,
     /// True if other nodes must prove to it that they are members, by the cluster's secret or by
     /// certificates.
-    #[serde(default)]
     pub members_are_proven: bool,
     /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -100,13 +94,11 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded: Option<String>,
     /// Its values of the settings that must be equal on all members, by option name; without secrets.
-    #[serde(default)]
     pub settings: BTreeMap<String, String>,
     /// The state of its archiver; absent without `backup_to`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archiver: Option<ArchiverStatus>,
     /// The ways in which it is open to strangers beyond its own machine.
-    #[serde(default)]
     pub open: Vec<Opening>,
 }
 

@@ -11,7 +11,7 @@ use crate::command::{Alarm, AlarmKind};
 use crate::engine::{FamilySpec, Workload};
 
 /// The version of the state folder's format.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 1;
 /// The revision of an empty store, and the oldest that can ever be read.
 pub const OLDEST_REVISION: i64 = 1;
 /// The state hash of an empty store.

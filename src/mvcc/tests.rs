@@ -544,7 +544,7 @@ fn a_newer_format_is_refused_by_its_number() {
     db.write_synced(batch).unwrap();
     drop(db);
     let refused = Store::open(dir.path(), &small()).err().unwrap().to_string();
-    assert!(refused.contains("format version 3, but this release reads 2"), "{refused}");
+    assert!(refused.contains("format version 3, but this release reads 1"), "{refused}");
 }
 
 /// A snapshot comes from a leader that may not be upgraded yet.

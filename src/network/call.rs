@@ -120,7 +120,7 @@ impl OpenCall {
     }
 
     /// As [`Caller::stamp`].
-    pub(super) async fn stamp(&self) -> Result<Option<String>, Error> {
+    pub(super) async fn stamp(&self) -> Result<String, Error> {
         self.0.caller.stamp().await
     }
 

@@ -16,9 +16,9 @@ const STAMP: HeaderName = HeaderName::from_static(STAMP_HEADER);
 /// A stamp for writes with an idempotency key.
 #[derive(Serialize, ToSchema)]
 pub(super) struct StampResponse {
-    /// The opaque value for `X-Kvorum-Stamp`; null until all members run a release with stamps.
+    /// The opaque value for `X-Kvorum-Stamp`.
     #[schema(example = "5f0c2a9e41d7b386-1042")]
-    stamp: Option<String>,
+    stamp: String,
 }
 
 /// The headers that make a write safe to retry, for the `OpenAPI` document.

@@ -27,8 +27,6 @@ pub enum ForwardRequest {
     Write(Vec<Proposal>),
     /// Confirm that you lead, and tell your leader id and the index that a read must wait for.
     ReadLogId,
-    /// The same with the index alone, to and from builds that don't know [`Self::ReadLogId`].
-    ReadIndex,
     /// Tell what is committed, if a majority has followed you lately. Asks nobody, and is no
     /// ground for a read.
     Committed,
@@ -64,9 +62,9 @@ pub enum ForwardResponse {
         /// The log index up to which the leader has applied, all these included.
         applied_index: u64,
     },
-    /// The log index that a linearizable read must have applied.
-    ReadIndex(Result<u64, ForwardError>),
-    /// The same with the id of the leader that has confirmed it.
+    /// The leader's commit index.
+    Committed(Result<u64, ForwardError>),
+    /// The log index that a linearizable read must have applied, with the id of the leader that confirmed it.
     ReadLogId(Result<LogId, ForwardError>),
 }
 
@@ -79,9 +77,8 @@ impl ForwardRequest {
                 out.reserve(8 + proposals.iter().map(|it| 4 + it.as_bytes().len()).sum::<usize>());
                 out.tag(1).list(proposals)
             }
-            Self::ReadIndex => out.tag(2),
+            Self::ReadLogId => out.tag(2),
             Self::Committed => out.tag(3),
-            Self::ReadLogId => out.tag(4),
         };
         out.into()
     }
@@ -90,9 +87,8 @@ impl ForwardRequest {
     pub fn decode(input: Bytes) -> Result<Self, DecodeError> {
         read_versioned(input, "forwarded request", WIRE_VERSION, |r| match r.u8("forwarded request")? {
             1 => r.list("proposal count", |r| r.bytes("proposal").map(Proposal::from_bytes)).map(Self::Write),
-            2 => Ok(Self::ReadIndex),
+            2 => Ok(Self::ReadLogId),
             3 => Ok(Self::Committed),
-            4 => Ok(Self::ReadLogId),
             tag => Err(DecodeError::UnknownTag { field: "forwarded request", tag }),
         })
     }
@@ -104,7 +100,7 @@ impl ForwardResponse {
         let mut out = vec![WIRE_VERSION];
         match self {
             Self::Write { results, applied_index } => out.tag(1).list(results).field(applied_index),
-            Self::ReadIndex(result) => out.tag(2).field(result),
+            Self::Committed(result) => out.tag(2).field(result),
             Self::ReadLogId(result) => out.tag(3).field(result),
         };
         out.into()
@@ -133,7 +129,7 @@ impl ForwardResponse {
                 let results = r.list("result count", |r| read_result(r, outcome))?;
                 Ok(Self::Write { results, applied_index: r.u64("applied index")? })
             }
-            2 => read_result(r, |r| r.u64("read index")).map(Self::ReadIndex),
+            2 => read_result(r, |r| r.u64("commit index")).map(Self::Committed),
             3 => read_result(r, read_log_id).map(Self::ReadLogId),
             tag => Err(DecodeError::UnknownTag { field: "forwarded answer", tag }),
         })
@@ -242,13 +238,12 @@ pub enum ManageRequest {
         seeks: bool,
     },
     /// Tell how far your data is, and what it is there. It is for the node that is called, whichever
-    /// leads; members of an older release refuse it.
+    /// leads.
     Fingerprint {
         /// The revision whose hash is asked for, if any is.
         at: Option<i64>,
     },
-    /// Send your state to a member whose own is damaged. It is for the node that is called, whichever leads;
-    /// members of an older release refuse it.
+    /// Send your state to a member whose own is damaged. It is for the node that is called, whichever leads.
     SendState {
         /// The member.
         to: NodeId,
@@ -273,9 +268,8 @@ pub struct Fingerprint {
     pub is_sound: bool,
     /// True if the data came from another member, and nobody has confirmed it yet.
     pub is_copy: bool,
-    /// Index of the last entry of its log; absent from an older release.
-    #[serde(default)]
-    pub log_end: Option<u64>,
+    /// Index of the last entry of its log.
+    pub log_end: u64,
     /// The release that the node runs.
     pub release: String,
 }
@@ -445,7 +439,7 @@ mod tests {
         fn requests_round_trip(keys in proptest::collection::vec("[a-z]{1,9}", 0..9)) {
             let request = ForwardRequest::Write(keys.into_iter().map(|key| Command::delete(key).encode()).collect());
             prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
-            for request in [ForwardRequest::ReadIndex, ForwardRequest::ReadLogId] {
+            for request in [ForwardRequest::Committed, ForwardRequest::ReadLogId] {
                 prop_assert_eq!(ForwardRequest::decode(request.encode()), Ok(request));
             }
         }
@@ -461,7 +455,7 @@ mod tests {
             let leader = crate::store::log_codec::LeaderId { term: 7, node_id: 2 };
             let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let response = ForwardResponse::ReadIndex(index);
+            let response = ForwardResponse::Committed(index);
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
         }
 

@@ -32,10 +32,9 @@ pub(super) fn pass(key: &str, from: NodeId, (to, run): (NodeId, &str)) -> String
     STANDARD.encode(mac.finalize().into_bytes())
 }
 
-/// Whether `given` makes node `from` a member at this node and its run. Members show the key itself until all
-/// of them understand passes.
+/// Whether `given` makes node `from` a member at this node and its run.
 pub(super) fn admits(key: &str, given: &str, from: NodeId, here: (NodeId, &str)) -> bool {
-    [key, &pass(key, from, here)].iter().any(|right| right.as_bytes().ct_eq(given.as_bytes()).into())
+    pass(key, from, here).as_bytes().ct_eq(given.as_bytes()).into()
 }
 
 /// Notes `key` in the data folder, for a start at which damage keeps the state from saying it.
@@ -83,7 +82,7 @@ mod tests {
     #[test]
     fn a_pass_is_good_from_one_node_to_one_run_of_one_other() {
         let pass = pass("key", 1, (2, "a"));
-        assert!(admits("key", &pass, 1, (2, "a")) && admits("key", "key", 1, (2, "a")));
+        assert!(admits("key", &pass, 1, (2, "a")) && !admits("key", "key", 1, (2, "a")));
         for (key, from, here) in
             [("key", 1, (3, "a")), ("key", 3, (2, "a")), ("key", 1, (2, "b")), ("another", 1, (2, "a"))]
         {

@@ -28,7 +28,6 @@ use super::wire::{
     MAX_FRAME_BYTES,
 };
 use crate::NodeId;
-use crate::command::PASS_LEVEL;
 use crate::error::Error;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
@@ -243,13 +242,8 @@ impl Transport {
 
     /// The proof to `target` that this node is a member, if the members have a key.
     fn authorization(&self, target: NodeId) -> Option<HeaderValue> {
-        let store = self.inner.store.get()?;
-        let rules = store.rules();
-        let key = match rules.members_key() {
-            Some(key) if store.store().feature_level() < PASS_LEVEL => return bearer(key),
-            Some(key) => key,
-            None => self.spare_key()?,
-        };
+        let rules = self.inner.store.get()?.rules();
+        let key = rules.members_key().or_else(|| self.spare_key())?;
         let runs = self.inner.runs.lock();
         bearer(&members_key::pass(
             key,

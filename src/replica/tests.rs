@@ -12,7 +12,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::testing::{NOWHERE, Node, eventually};
 use super::*;
-use crate::command::{Alarm, AlarmKind, CARD_LEVEL, Command, Write};
+use crate::command::{Alarm, AlarmKind, Command, Write};
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::openraft_network::inbound::Headers;
@@ -249,19 +249,6 @@ fn the_feature_level_rises_to_what_all_members_understand() {
         highest = config.feature_level;
     });
     eventually(|| node.replica.store.store().feature_level() == highest);
-}
-
-#[test]
-fn nobody_awaits_a_member_in_a_way_that_older_members_would_not_understand() {
-    let node = Node::start_alone(NOWHERE, |config| config.feature_level = CARD_LEVEL - 1);
-    eventually(|| node.replica.store.store().feature_level() == CARD_LEVEL - 1);
-    let caller = node.anyone().within(Duration::from_secs(1));
-    match node.run(caller.await_member("http://127.0.0.1:9", true)) {
-        Err(Error::Unavailable { reason, .. }) => {
-            assert!(reason.starts_with("this needs feature level 3, and the cluster has 2;"), "{reason}");
-        }
-        other => panic!("{other:?}"),
-    }
 }
 
 #[test]

@@ -49,7 +49,7 @@ use super::probes::no_leader;
 use super::signed_tokens::SignedTokens;
 use crate::NodeId;
 use crate::access::{AccessRefusal, Author, Request, Rules};
-use crate::command::{Command, Idempotency, NAMED_LEVEL, Txn, Write};
+use crate::command::{Command, Idempotency, Txn, Write};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
@@ -426,9 +426,7 @@ impl Caller {
             return Ok(author.clone());
         }
         if shown.is_secret {
-            // Members of an older release know no author, and no users.
-            let has_authors = self.service.node.feature_level() >= NAMED_LEVEL;
-            return Ok(if has_authors { Author::Operator } else { Author::Anyone });
+            return Ok(Author::Operator);
         }
         if !rules.is_enabled() {
             return Ok(Author::Anyone);

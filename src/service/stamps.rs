@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 
 use super::Service;
 use super::probes::no_leader;
-use crate::command::STAMP_LEVEL;
 use crate::error::Error;
 use crate::store::data_dir::ClusterId;
 
@@ -18,16 +17,15 @@ pub const KEY_HEADER: &str = "idempotency-key";
 pub const STAMP_HEADER: &str = "x-kvorum-stamp";
 
 impl Service {
-    /// Returns a stamp, unless this node has no cluster or its feature level is below [`STAMP_LEVEL`].
+    /// Returns a stamp, unless this node has no cluster or has not applied any of its log yet.
     pub fn stamp(&self) -> Option<String> {
-        let (cluster, index) = (self.node.data.belonging()?.cluster_id, self.stamp_index()?);
-        Some(format!("{cluster}-{index}"))
+        let (cluster, index) = (self.node.data.belonging()?.cluster_id, self.stamp_index());
+        (index > 0).then(|| format!("{cluster}-{index}"))
     }
 
-    /// Returns the log index of a stamp issued now, unless the feature level is below [`STAMP_LEVEL`].
-    pub fn stamp_index(&self) -> Option<u64> {
-        let index = self.node.store.applied_index().load(Ordering::Acquire);
-        (self.node.feature_level() >= STAMP_LEVEL).then_some(index)
+    /// Returns the log index of a stamp issued now.
+    pub fn stamp_index(&self) -> u64 {
+        self.node.store.applied_index().load(Ordering::Acquire)
     }
 
     /// Returns the log index in a client's stamp.

@@ -38,8 +38,8 @@ impl Service {
         Ok(outcome)
     }
 
-    /// Refuses what members of an older release could not apply. In a cluster that has just been
-    /// founded they agree within moments, which are waited for.
+    /// Rejects a command that needs a higher feature level than the cluster has. It waits until the deadline
+    /// first, because the level rises within seconds of an upgrade.
     async fn check_feature_level(&self, proposal: &Proposal, deadline: Deadline) -> Result<(), Error> {
         let needed = proposal.feature_level();
         if needed <= self.node.feature_level() {
@@ -63,5 +63,28 @@ impl Service {
             return Ok(());
         }
         Err(Error::TooLarge { what: "the transaction", size, limit, option: "max_request_bytes" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::command::FEATURE_LEVEL;
+    use crate::replica::testing::{NOWHERE, Node};
+
+    #[test]
+    fn command_is_rejected_until_the_cluster_has_its_feature_level() {
+        let next = FEATURE_LEVEL + 1;
+        let check = |supported, timeout| {
+            let node = Node::start_alone(NOWHERE, |config| config.feature_level = supported);
+            let proposal = Proposal::from_bytes(vec![next].into());
+            let service = &node.replica.service;
+            node.run(async { service.check_feature_level(&proposal, Deadline::after(timeout)).await })
+        };
+        let rejected = check(FEATURE_LEVEL, Duration::from_millis(100));
+        assert!(matches!(rejected, Err(Error::Unavailable { .. })), "{rejected:?}");
+        check(next, Duration::from_secs(60)).unwrap();
     }
 }

@@ -18,8 +18,7 @@ use crate::error::StorageError;
 /// The file in the log's folder: a sequence number of the database, and its CRC-32C, both little-endian.
 const NOTE: &str = "synced";
 
-/// The sequence number that is noted in the log's folder `dir`. `None` if there is no whole note: an earlier
-/// build wrote none.
+/// The sequence number that is noted in the log's folder `dir`. `None` if there is no whole note.
 ///
 /// # Errors
 /// When the file can't be read.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::Upkeep;
 use crate::access::Author;
-use crate::command::{AlarmKind, Command, NAMED_LEVEL, OutcomeResult, Rejection, Write};
+use crate::command::{AlarmKind, Command, OutcomeResult, Rejection, Write};
 use crate::config::KeptHistory;
 use crate::consensus::view::View;
 use crate::mvcc::OLDEST_REVISION;
@@ -110,11 +110,8 @@ impl Upkeep {
             return Err(ForwardError::Unavailable(reason));
         }
         self.consensus.read_index.get_as_leader().await?;
-        // It needs a right once authentication is enabled. Members of an older release know no
-        // author, and no users.
-        let has_authors = self.node.feature_level() >= NAMED_LEVEL;
-        let author = if has_authors { Author::Operator } else { Author::Anyone };
-        let command = Command::of(Write::Compact { revision }).by(author);
+        // Compaction needs a permission once authentication is enabled.
+        let command = Command::of(Write::Compact { revision }).by(Author::Operator);
         let deadline = self.node.deadline();
         let outcome = self.consensus.propose(command.encode(), deadline).await?;
         if let OutcomeResult::Rejected(rejection) = outcome.result {

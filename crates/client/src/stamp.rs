@@ -52,7 +52,7 @@ impl StampCache {
 
 #[derive(Deserialize)]
 struct StampBody {
-    stamp: Option<String>,
+    stamp: String,
 }
 
 impl Client {
@@ -90,8 +90,7 @@ impl Client {
         Attempt::Refused { error: Error::Unavailable { message }, retry_after: None }
     }
 
-    /// Asks `endpoint` for a stamp; `None` if it issues none, as during an upgrade from a release without
-    /// them.
+    /// Asks `endpoint` for a stamp; `None` if it rejects the request or its response has none.
     ///
     /// # Errors
     /// Why the node can't serve now, with the delay that it asks for. The write has not been sent.
@@ -102,7 +101,7 @@ impl Client {
     ) -> Result<Option<HeaderValue>, (Error, Option<Duration>)> {
         let call = Call::read("/v1/stamp");
         let stamp = match self.attempt::<Reply>(&call, endpoint, limit(&call)).await {
-            Attempt::Done(reply) => reply.json::<StampBody>().ok().and_then(|body| body.stamp),
+            Attempt::Done(reply) => reply.json::<StampBody>().ok().map(|body| body.stamp),
             // If the node rejects this client altogether, the write gets the more useful error.
             Attempt::Final(_) => None,
             // To the caller of a write, a timeout would mean that the operation is still running.

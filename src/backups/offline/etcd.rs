@@ -38,7 +38,7 @@ use twox_hash::XxHash3_64;
 
 use self::layers::Layers;
 use crate::access::{MEMBERS_KEY, Rules};
-use crate::command::{MAX_BUMPED_REVISION, NAMED_LEVEL};
+use crate::command::MAX_BUMPED_REVISION;
 use crate::config::{MOST_KEY_BYTES, MOST_VALUE_BYTES};
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, Record, Store};
@@ -360,11 +360,10 @@ impl<'a> Snapshot<'a> {
             Rules::of_etcd(auth, members_key()?).map_err(|error| refused(error.to_string()))?;
         built.users = rules.users().count();
         built.rights_left_out = left_out;
-        // Rules that nobody has ever changed are not stored, and need no feature level.
+        // Rules that nobody has ever changed are not stored.
         if rules.revision() > Rules::default().revision() {
             let mut session = store.begin();
             store_rules(&mut session, &rules).map_err(|refusal| refused(refusal.to_string()))?;
-            session.raise_feature_level(NAMED_LEVEL);
             session.commit()?;
         }
         Ok(())

@@ -35,7 +35,7 @@ async fn await_member(
 ) -> Reply<pb::MemberAddResponse> {
     let (is_learner, url) = (request.is_learner, request.peer_ur_ls.first().map_or("", |url| url.trim()));
     let (id, card) = caller.await_member(url, !is_learner).await.map_err(|error| {
-        // Members of an older release may be in the way, of which etcd has no words.
+        // The reason is passed on, because etcd has no equivalent message.
         if let Error::Unavailable { reason, .. } = error {
             return Status::unavailable(format!("etcdserver: {reason}"));
         }

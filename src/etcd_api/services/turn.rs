@@ -400,7 +400,7 @@ async fn write_once(caller: &Caller, txn: Txn) -> Result<(i64, TxnOutcome), Erro
     // The first stamp is stale if this node was far behind. It has caught up once it has applied the
     // rejection.
     for _ in 0..2 {
-        idempotency.stamp = caller.stamp_index();
+        idempotency.stamp = Some(caller.stamp_index());
         match until_known(|| attempt(idempotency.clone())).await {
             Err(Error::StaleStamp) if is_retry.load(Ordering::Relaxed) => {
                 return Err(Error::Unknown {

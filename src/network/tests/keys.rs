@@ -128,7 +128,6 @@ fn reads_are_conditional_with_entity_tags() {
 #[test]
 fn stamp_is_issued_renewed_and_checked() {
     let t = Fixture::new();
-    // A quota waits for the feature level, which has stamps too.
     assert_eq!(t.call("PUT", "/v1/quotas/team", r#"{"limit_bytes":9}"#).status, 200);
     let stamp = t.call("GET", "/v1/stamp", "").json()["stamp"].as_str().unwrap().to_owned();
     let put = |stamp: &str| {

@@ -12,6 +12,7 @@ use crate::consensus::consistency::Consistency;
 use crate::edge::gate::CallPermit;
 use crate::error::Error;
 use crate::service::check::{check_key, check_value};
+use crate::service::probes::no_leader;
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;
@@ -54,23 +55,22 @@ impl Caller {
         Ok(Some(Idempotency { stamp, ..idempotency }))
     }
 
-    /// Returns a stamp; `None` while the cluster's feature level has no stamps. It needs no permission.
+    /// Returns a stamp. It needs no permission.
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::ReadTimeout`] if this node has none and reaches no leader.
-    pub async fn stamp(&self) -> Result<Option<String>, Error> {
+    pub async fn stamp(&self) -> Result<String, Error> {
         if let Some(stamp) = self.service.stamp() {
-            return Ok(Some(stamp));
+            return Ok(stamp);
         }
-        // A node that is catching up may not have applied the feature level yet.
         let deadline = self.deadline();
         self.await_root(deadline).await?;
         self.catch_up(Consistency::Linearizable, deadline).await?;
-        Ok(self.service.stamp())
+        self.service.stamp().ok_or_else(no_leader)
     }
 
     /// Returns the log index of a stamp issued now, for writes that the node itself retries.
-    pub fn stamp_index(&self) -> Option<u64> {
+    pub fn stamp_index(&self) -> u64 {
         self.service.stamp_index()
     }
 

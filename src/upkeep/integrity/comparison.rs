@@ -93,12 +93,12 @@ impl Integrity {
             hash,
             is_sound: self.node.is_sound(),
             is_copy: self.node.store.is_copy(),
-            log_end: Some(self.node.log.end().map_or(0, |end| end.index)),
+            log_end: self.node.log.end().map_or(0, |end| end.index),
             release: RELEASE.to_owned(),
         }
     }
 
-    /// The fingerprint of member `id`; `None` if it does not answer, or runs a release that has none.
+    /// The fingerprint of member `id`; `None` if it does not answer.
     async fn fingerprint_of(&self, id: NodeId, addr: &str, at: Option<i64>) -> Option<Fingerprint> {
         if id == self.node.id() {
             return Some(self.fingerprint(at).await);
@@ -149,7 +149,7 @@ impl Integrity {
         let told = self.fingerprints(&roster.members_besides(self.node.id()), None).await;
         let present = told.keys().copied().chain([self.node.id()]).collect();
         let purged = self.node.log.purged().map_or(0, |purged| purged.index);
-        let can_serve = |it: &Fingerprint| it.is_sound && it.log_end.is_none_or(|end| end >= purged);
+        let can_serve = |it: &Fingerprint| it.is_sound && it.log_end >= purged;
         is_majority(&roster.voters, &present) && !told.values().any(can_serve)
     }
 

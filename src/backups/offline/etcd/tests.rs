@@ -362,7 +362,7 @@ fn users_come_along_and_nobody_passes_for_a_member() {
     });
     let (_into, store, built) = restored(&file, None);
     assert_eq!((built.users, built.rights_left_out, built.alarms_left_out), (2, 1, 1));
-    assert_eq!((built.remarks().len(), store.alarms().len(), store.feature_level()), (2, 0, NAMED_LEVEL));
+    assert_eq!((built.remarks().len(), store.alarms().len()), (2, 0));
     let rules = stored_rules(&store).unwrap();
     assert!(rules.is_enabled() && rules.user("bob").unwrap().has_password());
     let bob = Author::User { name: "bob".to_owned(), at: rules.revision() };

@@ -205,7 +205,7 @@ fn everything_else_is_answered_alike() {
         once("t", 5, 10, Command::put("k", "5")),
         Command::of(Write::FeatureLevel { term: TERM, level: 1 }),
     ]);
-    let garbage = Proposal::from_bytes(Bytes::from_static(&[1, 0, 0, 99]));
+    let garbage = Proposal::from_bytes(Bytes::from_static(&[1, 0, 0, 0, 99]));
     let refused = Err(Rejection::Undecodable("unknown write 99".to_owned()));
     assert_eq!(decode(&garbage).unwrap(), [(garbage, refused)]);
     script.ends_as("the rest");
