@@ -5,11 +5,6 @@
 //! after months, and never when a file is linked, copied or sent. So whoever passes a database on, or gives
 //! up another one for it, reads its files first. It costs what reading them from the disk costs, and of a
 //! core about a second for 4 GB.
-//!
-//! Files that an earlier release wrote have no checksum of their own. Where there is one of them, all that the
-//! database holds is read besides, record by record, by the checksums of blocks and values. That takes several
-//! times as long, and misses what no reader would meet: values that were replaced or deleted, and filters, which
-//! are passed over if they are damaged.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
@@ -17,7 +12,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use kvorum_manifest::{CURRENT, DataFile, Fault};
-use rocksdb::{BlockBasedOptions, DB, Options, ReadOptions};
+use rocksdb::{BlockBasedOptions, DB, Options};
 use rustix::fs::{Advice, fadvise};
 
 use super::database_error;
@@ -51,15 +46,13 @@ pub struct Reading {
     dir: PathBuf,
     /// The files that are left, the next one last; `None` before the list was read.
     files: Option<Vec<DataFile>>,
-    /// Whether one of them has no checksum.
-    has_old: bool,
     bytes: u64,
 }
 
 impl Reading {
     /// A reading of the database in `dir`.
     pub fn of(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), files: None, has_old: false, bytes: 0 }
+        Self { dir: dir.to_owned(), files: None, bytes: 0 }
     }
 
     /// The folder of the database.
@@ -75,11 +68,7 @@ impl Reading {
         let dir = &self.dir;
         let files = match &mut self.files {
             Some(files) => files,
-            none => {
-                let files = data_files(dir)?;
-                self.has_old = files.iter().any(|file| file.checksum.is_none());
-                none.insert(files)
-            }
+            none => none.insert(data_files(dir)?),
         };
         while let Some(file) = files.last() {
             match check_file(dir, file, tell) {
@@ -93,25 +82,8 @@ impl Reading {
             }
             files.pop();
         }
-        if self.has_old {
-            let Some(bytes) = check_records(dir, tell)? else { return Ok(None) };
-            self.has_old = false;
-            self.bytes += bytes;
-        }
         Ok(Some(self.bytes))
     }
-}
-
-/// The same for somebody who compares the checksums by himself: reads the records if there are files that have
-/// none.
-///
-/// # Errors
-/// As [`check_files`].
-pub fn check_old_files(dir: &Path) -> Result<(), StorageError> {
-    if data_files(dir)?.iter().any(|file| file.checksum.is_none()) {
-        check_records(dir, &mut |_| ControlFlow::Continue(()))?;
-    }
-    Ok(())
 }
 
 /// Mends the database in `dir`, which is a copy, if one bit has flipped in each of its damaged files, and answers the
@@ -136,11 +108,11 @@ pub fn flip_back(dir: &Path) -> Result<Vec<String>, StorageError> {
         replaced.map_err(|error| StorageError::file("replacing", &path, &error))?;
         mended.push(file.name);
     }
-    check_records(dir, go_on)?;
+    check_records(dir)?;
     Ok(mended)
 }
 
-/// Reads one file. One without a checksum is only made to come from the disk when it is read again.
+/// Reads one file.
 fn check_file(dir: &Path, file: &DataFile, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
     let path = dir.join(&file.name);
     let failed = |action| {
@@ -151,9 +123,6 @@ fn check_file(dir: &Path, file: &DataFile, tell: Tell<'_>) -> Result<Option<u64>
         }
     };
     let mut source = open_anew(&path).map_err(failed("opening"))?;
-    if file.checksum.is_none() {
-        return Ok(Some(0));
-    }
     let mut piece = vec![0; PIECE];
     let (mut checksum, mut read) = (0, 0);
     loop {
@@ -232,7 +201,7 @@ fn missing(path: &Path) -> StorageError {
 }
 
 /// Reads all records, without any cache.
-fn check_records(dir: &Path, tell: Tell<'_>) -> Result<Option<u64>, StorageError> {
+fn check_records(dir: &Path) -> Result<(), StorageError> {
     let mut table = BlockBasedOptions::default();
     table.disable_cache();
     let mut options = Options::default();
@@ -240,45 +209,22 @@ fn check_records(dir: &Path, tell: Tell<'_>) -> Result<Option<u64>, StorageError
     options.set_max_open_files(OPEN_TABLES);
     let families =
         DB::list_cf(&options, dir).map_err(|error| database_error("listing the column families", &error))?;
-    let (mut done, mut next, mut read, mut is_stuck) = (0, Vec::new(), 0, false);
-    // An open database gives files up; then the rest is read from those that took their place.
-    while let Some(family) = families.get(done) {
-        let before = (done, next.len(), read);
-        let outcome = DB::open_cf_for_read_only(&options, dir, &families, false).and_then(|db| {
+    let outcome = DB::open_cf_for_read_only(&options, dir, &families, false).and_then(|db| {
+        families.iter().try_for_each(|family| {
             let handle = db.cf_handle(family).expect("it was opened with all families");
-            let mut how = ReadOptions::default();
-            how.fill_cache(false);
-            let mut records = db.raw_iterator_cf_opt(handle, how);
-            records.seek(&next);
-            while let Some((key, value)) = records.item() {
-                let bytes = (key.len() + value.len()) as u64;
-                read += bytes;
-                if tell(bytes).is_break() {
-                    return Ok(ControlFlow::Break(()));
-                }
-                next.clear();
-                next.extend_from_slice(key);
+            let mut records = db.raw_iterator_cf(handle);
+            records.seek_to_first();
+            while records.item().is_some() {
                 records.next();
             }
-            records.status().map(ControlFlow::Continue)
-        });
-        match outcome {
-            Ok(ControlFlow::Break(())) => return Ok(None),
-            Ok(ControlFlow::Continue(())) => {
-                done += 1;
-                next.clear();
-            }
-            Err(error) if !is_stuck && error.kind() == rocksdb::ErrorKind::IOError => {
-                is_stuck = before == (done, next.len(), read);
-            }
-            // It does not always say where.
-            Err(error) => {
-                let reason = format!("{error} (in {})", dir.display());
-                return Err(StorageError::Database { action: "reading the files", reason });
-            }
-        }
-    }
-    Ok(Some(read))
+            records.status()
+        })
+    });
+    // It does not always say where.
+    outcome.map_err(|error| {
+        let reason = format!("{error} (in {})", dir.display());
+        StorageError::Database { action: "reading the files", reason }
+    })
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ pub use db::{Db, DbView, MemoryUsage, Pinned};
 pub use family::Family;
 #[cfg(not(feature = "simulation"))]
 pub use files::flip_back;
-pub use files::{Reading, Tell, check_files, check_list, check_old_files};
+pub use files::{Reading, Tell, check_files, check_list};
 pub(crate) use options::options_with_checksums;
 pub use options::{EngineOptions, FamilySpec, Journal, Workload};
 

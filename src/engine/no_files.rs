@@ -44,14 +44,6 @@ impl Reading {
 ///
 /// # Errors
 /// None.
-pub fn check_old_files(_dir: &Path) -> Result<(), StorageError> {
-    Ok(())
-}
-
-/// The same.
-///
-/// # Errors
-/// None.
 pub fn check_list(_dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }

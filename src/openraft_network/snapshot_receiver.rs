@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_manifest::Passing;
+use kvorum_manifest::{Fault, Passing};
 use tokio::sync::{mpsc, oneshot};
 use twox_hash::XxHash3_64;
 
@@ -122,29 +122,17 @@ pub async fn receive(
         ));
     }
     sync_dir(dir.path())?;
-    if !Mutant::TakeOverUnread.is_awake()
-        && !passing.finish().map_err(|fault| ReceiveError::Damaged(fault.to_string()))?
-    {
-        read_old_files(&dir)?;
+    if !Mutant::TakeOverUnread.is_awake() {
+        passing.finish().map_err(|fault| match fault {
+            Fault::Damaged { .. } => ReceiveError::Damaged(fault.to_string()),
+            Fault::Unknown { .. } => StorageError::faulty(dir.path(), &fault).into(),
+        })?;
     }
     let found = dir.meta().map_err(|error| ReceiveError::Invalid(error.to_string()))?;
     if found != meta {
         return Err(ReceiveError::Invalid(format!("it was announced as {meta:?} but holds {found:?}")));
     }
     Ok(Received { vote, meta, dir, syncing })
-}
-
-/// Reads what an earlier release wrote, which has no other checksums than those of its parts.
-fn read_old_files(dir: &SnapshotDir) -> Result<(), ReceiveError> {
-    dir.check_old_files().map_err(|error| {
-        if error.is_damage() {
-            // The folder is this node's, and the damage is not.
-            let folder = format!("{}/", dir.path().display());
-            ReceiveError::Damaged(error.to_string().replace(&folder, ""))
-        } else {
-            error.into()
-        }
-    })
 }
 
 /// The frames of a stream.

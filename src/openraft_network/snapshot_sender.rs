@@ -144,8 +144,7 @@ pub async fn send(
     }
 }
 
-/// Finds out whether a peer is right that says that the snapshot is damaged. Files of an earlier release were
-/// sent unread.
+/// Finds out whether a peer is right that says that the snapshot is damaged.
 async fn look_again(transport: &Transport, peer: NodeId, files: SnapshotDir) {
     match tasks::spawn_blocking(move || files.check()).await {
         Ok(Ok(())) => tracing::error!(

@@ -26,7 +26,7 @@ use super::damage::Damage;
 pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
 use crate::SnapshotMeta;
-use crate::engine::{EngineOptions, check_files, check_old_files};
+use crate::engine::{EngineOptions, check_files};
 use crate::error::StorageError;
 use crate::mvcc::Store;
 
@@ -152,15 +152,6 @@ impl SnapshotDir {
         check_files(self.path(), &mut |_| ControlFlow::Continue(())).map(drop)
     }
 
-    /// The same for somebody who has compared the checksums: files of an earlier release have none, and are
-    /// read another way.
-    ///
-    /// # Errors
-    /// As [`Self::check`].
-    pub fn check_old_files(&self) -> Result<(), StorageError> {
-        check_old_files(self.path())
-    }
-
     /// Reads from the checkpoint what it covers.
     ///
     /// # Errors
@@ -206,9 +197,7 @@ impl StateCopy {
     /// # Errors
     /// As [`kvorum_backup::pack`].
     pub fn pack(&self, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        let packed = self.files.check_old_files().map_err(io::Error::from);
-        let packed = packed.and_then(|()| kvorum_backup::pack(self.files.path(), header, send));
-        packed.map_err(|error| {
+        kvorum_backup::pack(self.files.path(), header, send).map_err(|error| {
             let fault = error.get_ref().and_then(|inner| inner.downcast_ref::<Fault>());
             let damage = fault.map(|fault| StorageError::faulty(&self.state, fault).into());
             let error = damage.unwrap_or(error);

@@ -276,7 +276,7 @@ async fn in_order(mut listing: Listing<'_>) -> Result<Vec<Stored>, ArchiveError>
 /// Refuses a segment that lies under the name of another one.
 fn is_named(header: &SegmentHeader, sum: &str, name: &Stored) -> Result<(), Fault> {
     let link = Link::new(&header.end, &header.previous, sum);
-    if header.begin == name.begin && name.link.is_none_or(|named| named == link) {
+    if header.begin == name.begin && name.link == Some(link) {
         return Ok(());
     }
     Err(Fault::damaged("it is another segment than its name says"))

@@ -22,9 +22,7 @@ struct Step {
 /// others are in their order. There may be holes between them, where segments are lost.
 pub(crate) fn followed(mut segments: Vec<Stored>) -> Vec<Stored> {
     segments.sort_unstable_by_key(|segment| (segment.begin, segment.link));
-    // Segments of older releases have no sums in their names. None of them began where another one did.
-    let (linked, mut kept): (Vec<_>, Vec<_>) = segments.into_iter().partition(|it| it.link.is_some());
-    let steps = steps(linked);
+    let (steps, mut kept) = (steps(segments), Vec::new());
     let known: BTreeSet<_> = steps.iter().filter_map(|step| Some(step.segment.link?.own)).collect();
     let is_first = |step: &&Step| step.segment.link.is_some_and(|link| !known.contains(&link.previous));
     let firsts: Vec<_> = steps.iter().filter(is_first).collect();
@@ -111,11 +109,10 @@ mod tests {
     }
 
     #[test]
-    fn segments_behind_a_hole_or_a_gap_and_those_with_old_names_stay() {
-        let old = |index| Stored::base(segment((index, 0), 0, 0).begin, 1);
+    fn segments_behind_a_hole_or_a_gap_stay() {
         let behind_a_hole = [segment((10, 20), 9, 1), segment((30, 40), 2, 4)];
         let behind_a_gap = [segment((50, 60), 0, 5), segment((60, 70), 5, 6)];
-        let all = [&[old(5), old(7)], &behind_a_hole[..], &behind_a_gap].concat();
+        let all = [&behind_a_hole[..], &behind_a_gap].concat();
         assert_eq!(followed(all.iter().rev().copied().collect()), all);
         assert!(followed(Vec::new()).is_empty());
     }

@@ -33,8 +33,7 @@ pub struct Stored {
     pub begin: Position,
     /// Its size in the target.
     pub bytes: u64,
-    /// The place of a segment in its chain; `None` for a base, and for segments from before there were such
-    /// names.
+    /// The place of a segment in its chain; `None` for a base.
     pub(crate) link: Option<Link>,
 }
 

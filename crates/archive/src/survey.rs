@@ -131,11 +131,8 @@ impl Archive {
     }
 
     /// The first moment in the history of the base behind which a segment begins, as that tells; `None` if it
-    /// tells of none. Older releases, whose segments have other names, told of more than the base had.
+    /// tells of none.
     async fn history_before(&self, segment: &Stored) -> Result<Option<Position>, ArchiveError> {
-        if segment.link.is_none() {
-            return Ok(None);
-        }
         let marks = match self.front(segment).await {
             Ok(front) => front.header.marks,
             Err(error) if error.is_of_one_object() => return Ok(None),

@@ -117,28 +117,6 @@ async fn what_a_leader_that_has_gone_sends_late_spoils_nothing() {
 }
 
 #[tokio::test]
-async fn an_archive_with_the_names_of_older_releases_is_read_and_gone_on_with() {
-    let (store, archive) = in_memory(None);
-    write_base(&archive, 10, b"state".to_vec()).await;
-    let mut segments = vec![segment(10, 15, "")];
-    segments.push(segment(15, 20, &segments[0].sum()));
-    for segment in &segments {
-        let (content, _) = segment.encode().unwrap();
-        store
-            .put(&ObjectPath::from(object("log", segment.header.begin.index)), content.into())
-            .await
-            .unwrap();
-    }
-    let End { position, sum } = archive.end().await.unwrap().unwrap();
-    assert_eq!((position, &sum), (at(20), &segments[1].sum()));
-    segments.push(segment(20, 30, &sum));
-    archive.append(&segments[2]).await.unwrap();
-    assert_eq!(read_from(&archive, 10).await, segments);
-    archive.trace(&at(10)).await.unwrap();
-    assert_eq!(archive.survey().await.unwrap().windows, [window(10, 30)]);
-}
-
-#[tokio::test]
 async fn a_base_is_there_once_it_is_finished_and_comes_back_whole() {
     let content: Vec<u8> = (0..20_000_001_u32).map(|at| (at / 5) as u8).collect();
     for key in [None, Some(Key::of(1))] {
@@ -234,7 +212,7 @@ async fn with_a_key_parts_without_a_seal_count_only_up_to_the_time_that_is_named
     write_base(&plain, 10, b"state".to_vec()).await;
     let sum = plain.append(&segment(10, 15, "")).await.unwrap();
     let sum = plain.append(&segment(15, 20, &sum)).await.unwrap();
-    // Earlier releases went on with the chain when they were given a key.
+    // A sealed segment that continues an unsealed chain.
     sealed.append(&segment(20, 25, &sum)).await.unwrap();
     let segments = plain.segments(&at(10)).await.unwrap();
     let refusals = [

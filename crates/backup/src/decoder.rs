@@ -85,7 +85,6 @@ pub struct Decoder {
     name: String,
     /// Holds the files against the checksums that were made when they were written.
     passing: Passing,
-    is_proven: bool,
 }
 
 /// The next thing to come.
@@ -116,7 +115,6 @@ impl Default for Decoder {
             files: 0,
             name: String::new(),
             passing: Passing::default(),
-            is_proven: false,
         }
     }
 }
@@ -164,12 +162,6 @@ impl Decoder {
                 Err(damaged(self.at + self.buffer.len() as u64, "the rest of it is missing"))
             }
         }
-    }
-
-    /// Whether the state in it is what was written, after the last part. A backup that holds files of an
-    /// earlier release may not tell.
-    pub fn is_proven(&self) -> bool {
-        self.is_proven
     }
 
     /// The bytes of memory that it takes for a part.
@@ -252,7 +244,7 @@ impl Decoder {
             if size != self.files {
                 return Err(damaged(at, "it has another number of files than it says"));
             }
-            self.is_proven = self.passing.finish().map_err(Fault::Spoiled)?;
+            self.passing.finish().map_err(Fault::Spoiled)?;
             self.wait_for(Expected::Nothing, 0);
             return Ok(Part::End);
         }

@@ -68,9 +68,6 @@ pub struct Verified {
     pub header: Header,
     /// The bytes of the files in it.
     pub bytes: u64,
-    /// Whether these are what was written to them. Some of an earlier release may not tell; then only a
-    /// restore does.
-    pub is_proven: bool,
 }
 
 /// Reads everything and checks every sum: that of the backup, and those that were made of the files in it
@@ -104,7 +101,7 @@ fn read(path: &Path, mut take: impl FnMut(Part) -> Result<(), ReadError>) -> Res
         }
         take(part)?;
     }
-    Ok(Verified { header, bytes, is_proven: parts.decoder.is_proven() })
+    Ok(Verified { header, bytes })
 }
 
 /// Writes the files of a backup into a folder as its parts come, from wherever a [`Decoder`] gets them.

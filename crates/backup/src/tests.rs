@@ -96,7 +96,7 @@ fn what_is_packed_is_unpacked_byte_by_byte() {
     }
     assert_eq!(fs::read_dir(into.path()).unwrap().count(), files.len());
     let bytes: u64 = files.iter().map(|(_, content)| content.len() as u64).sum();
-    assert_eq!(verify(&path).unwrap(), Verified { header: header(), bytes, is_proven: false });
+    assert_eq!(verify(&path).unwrap(), Verified { header: header(), bytes });
     assert_eq!(read_header(&path).unwrap(), header());
     assert!(is_backup(&path).unwrap());
 }
@@ -326,8 +326,7 @@ fn a_file_that_was_damaged_before_is_found_by_who_makes_the_backup_and_by_who_re
         let made = pack(folder(&borrowed).path(), &header(), |_| Ok(()));
         let (_folder, path) = stored(&unread(files));
         let into = tempfile::tempdir().unwrap();
-        let read =
-            [verify(&path).map(|verified| assert!(verified.is_proven)), unpack(&path, into.path()).map(drop)];
+        let read = [verify(&path).map(drop), unpack(&path, into.path()).map(drop)];
         if is_sound {
             made.unwrap();
             for outcome in read {

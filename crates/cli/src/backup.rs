@@ -221,19 +221,10 @@ impl Stored {
 }
 
 fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
-    let (mut whole, mut unproven, mut failures) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut whole, mut failures) = (Vec::new(), Vec::new());
     for path in files {
         match kvorum_backup::verify(path) {
-            Ok(Verified { header, is_proven, .. }) => {
-                if !is_proven {
-                    unproven.push(format!(
-                        "{}: it holds files of an earlier release, which can't prove themselves; \
-                         `kvorum restore --from FILE --dry-run` reads all of it",
-                        path.display()
-                    ));
-                }
-                whole.push(Stored::of(path, header));
-            }
+            Ok(Verified { header, .. }) => whole.push(Stored::of(path, header)),
             Err(error) if path.is_dir() => {
                 let files = path.join("*.backup");
                 failures.push(unusable(&error).hint(format!("name the files in it: {}", files.display())));
@@ -247,7 +238,6 @@ fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
     } else if !whole.is_empty() {
         io.rows(&COLUMNS, whole.iter().map(Stored::row))?;
     }
-    folder::warn(unproven, io);
     end(&failures, io)
 }
 

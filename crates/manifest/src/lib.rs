@@ -50,8 +50,8 @@ impl Fault {
 pub struct DataFile {
     /// Its name.
     pub name: String,
-    /// The CRC-32C of all of it, as it was written; an earlier release made none.
-    pub checksum: Option<u32>,
+    /// The CRC-32C of all of it, as it was written.
+    pub checksum: u32,
 }
 
 impl DataFile {
@@ -60,13 +60,12 @@ impl DataFile {
     /// # Errors
     /// When it is another one.
     pub fn check(&self, checksum: u32) -> Result<(), Fault> {
-        match self.checksum {
-            Some(written) if written != checksum => Err(Fault::damaged(
-                &self.name,
-                format!("its checksum is {checksum:08x}, and was {written:08x} when it was written"),
-            )),
-            _ => Ok(()),
+        let written = self.checksum;
+        if written == checksum {
+            return Ok(());
         }
+        let why = format!("its checksum is {checksum:08x}, and was {written:08x} when it was written");
+        Err(Fault::damaged(&self.name, why))
     }
 
     /// The one bit by which a file of `length` bytes with this CRC-32C would be as it was written: the place of its
@@ -77,7 +76,7 @@ impl DataFile {
     pub fn flipped_bit(&self, checksum: u32, length: u64) -> Option<(u64, u8)> {
         /// Castagnoli's polynomial, with its lowest power in the highest bit (RFC 3720, section 12.1).
         const POLYNOMIAL: u32 = 0x82f6_3b78;
-        let (wanted, mut difference) = (self.checksum? ^ checksum, 1_u32);
+        let (wanted, mut difference) = (self.checksum ^ checksum, 1_u32);
         let bit = (0..length * 8).rev().find(|_| {
             difference = (difference >> 1) ^ (POLYNOMIAL * (difference & 1));
             difference == wanted
@@ -158,31 +157,25 @@ impl Passing {
         }
     }
 
-    /// Holds all files that have passed by against the list among them, after the last one. Answers whether
-    /// that proves them all. It does not if there is no list that can be understood, or if an earlier release
-    /// wrote some of them, which made no checksums.
+    /// Verifies all files against the manifest among them; call it after the last file. Files without a
+    /// [`CURRENT`] are not a database and are not verified, nor are those whose manifest is too large to buffer.
     ///
     /// # Errors
-    /// [`Fault::Damaged`] names a file that is not what was written, or missing.
-    pub fn finish(&mut self) -> Result<bool, Fault> {
+    /// [`Fault::Damaged`] names a corrupt or missing file. [`Fault::Unknown`] if the manifest is not understood.
+    pub fn finish(&mut self) -> Result<(), Fault> {
         self.end();
         let read = std::mem::take(&mut self.read);
         let missing = |file: &str| Fault::damaged(file, "it is missing");
-        let Some(current) = read.get(CURRENT) else { return Ok(false) };
+        let Some(current) = read.get(CURRENT) else { return Ok(()) };
         let name = list_name(current)?;
         let list = read.get(&name).ok_or_else(|| missing(&name))?;
         if list.len() > MOST_LIST_BYTES {
-            return Ok(false);
+            return Ok(());
         }
-        let files = match data_files(&name, list) {
-            Ok(files) => files,
-            Err(Fault::Unknown { .. }) => return Ok(false),
-            Err(damaged @ Fault::Damaged { .. }) => return Err(damaged),
-        };
-        for file in &files {
+        for file in data_files(&name, list)? {
             let sum = self.sums.get(&file.name).ok_or_else(|| missing(&file.name))?;
             file.check(*sum)?;
         }
-        Ok(files.iter().all(|file| file.checksum.is_some()))
+        Ok(())
     }
 }

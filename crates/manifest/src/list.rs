@@ -110,7 +110,7 @@ fn fits_any_length(seed: u32, payload: &[u8], stored: u32) -> bool {
 #[derive(Debug)]
 struct Table {
     number: u64,
-    checksum: Option<u32>,
+    checksum: u32,
     /// The oldest file of values that it refers to; zero if there is none.
     oldest_values: u64,
 }
@@ -119,7 +119,7 @@ struct Table {
 #[derive(Debug)]
 struct Values {
     number: u64,
-    checksum: Option<u32>,
+    checksum: u32,
     count: u64,
     /// How many of them no key refers to any more.
     garbage: u64,
@@ -210,7 +210,7 @@ impl<'a> Fields<'a> {
 
     fn table(&mut self) -> Result<Table, Fault> {
         let _level = self.number()?;
-        let mut table = Table { number: self.number()?, checksum: None, oldest_values: 0 };
+        let mut table = Table { number: self.number()?, checksum: 0, oldest_values: 0 };
         let _size = self.number()?;
         let _keys = (self.bytes()?, self.bytes()?);
         let _sequences = (self.number()?, self.number()?);
@@ -228,7 +228,7 @@ impl<'a> Fields<'a> {
                 _ => drop(self.bytes()?),
             }
         }
-        table.checksum = known_checksum(method, checksum);
+        table.checksum = known_checksum(method, checksum)?;
         Ok(table)
     }
 
@@ -236,7 +236,7 @@ impl<'a> Fields<'a> {
         let (number, count, _bytes) = (self.number()?, self.number()?, self.number()?);
         let (method, checksum) = (self.bytes()?, self.bytes()?);
         self.end()?;
-        Ok(Values { number, count, garbage: 0, checksum: known_checksum(method, checksum) })
+        Ok(Values { number, count, garbage: 0, checksum: known_checksum(method, checksum)? })
     }
 
     /// Passes over what later releases may add to an entry.
@@ -253,8 +253,9 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn known_checksum(method: &[u8], checksum: &[u8]) -> Option<u32> {
-    checksum.try_into().ok().filter(|_| method == CRC).map(u32::from_be_bytes)
+fn known_checksum(method: &[u8], checksum: &[u8]) -> Result<u32, Fault> {
+    let crc = checksum.try_into().ok().filter(|_| method == CRC).map(u32::from_be_bytes);
+    crc.ok_or_else(|| Fault::Unknown("a file without a CRC-32C checksum".to_owned()))
 }
 
 /// All files at some place of the list, by family.

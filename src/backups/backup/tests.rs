@@ -67,8 +67,7 @@ fn a_backup_during_writes_holds_one_revision_which_its_header_names() {
         let (folder, path) = stored(&node, &node.anyone(), Consistency::Linearizable);
         let into = folder.path().join("state");
         std::fs::create_dir(&into).unwrap();
-        let Verified { header, is_proven, .. } = kvorum_backup::unpack(&path, &into).unwrap();
-        assert!(is_proven);
+        let Verified { header, .. } = kvorum_backup::unpack(&path, &into).unwrap();
         assert!(header.revision >= before, "what was acknowledged before is in it");
 
         let options = EngineOptions::of(1 << 20, 1 << 20);
@@ -131,9 +130,9 @@ fn a_node_without_a_leader_gives_what_it_has_to_those_who_ask_for_that() {
     let refused = node.run(node.anyone().within(Duration::from_millis(50)).backup(Consistency::Linearizable));
     assert!(refused.is_err(), "nobody knows whether it has all");
     let (_folder, path) = stored(&node, &node.anyone(), Consistency::Local);
-    let Verified { header, bytes, is_proven } = kvorum_backup::verify(&path).unwrap();
+    let Verified { header, bytes } = kvorum_backup::verify(&path).unwrap();
     assert_eq!((Some(header.cluster_id), header.revision), (node.replica.service.status().cluster_id, 1));
-    assert!(bytes > 0 && is_proven);
+    assert!(bytes > 0);
 }
 
 #[test]

@@ -13,7 +13,6 @@ use super::etcd::{self, Built, Checksum};
 use super::input::Input;
 use super::outcome::{Failure, unusable};
 use crate::command::FEATURE_LEVEL;
-use crate::engine::check_old_files;
 use crate::mvcc::{OLDEST_REVISION, Store};
 use crate::store::data_dir::create_dir;
 use crate::store::replay::{Replayed, Times};
@@ -215,13 +214,7 @@ impl Source {
         create_dir(place)?;
         let (origin, wanted, mut store) = match self {
             Self::Backup { file, header, to_revision } => {
-                let unpacked = kvorum_backup::unpack(&file.path, place).map_err(unusable)?;
-                if !unpacked.is_proven {
-                    check_old_files(place).map_err(|error| {
-                        let message = format!("{self} was made of damaged files: {error}");
-                        unusable(message).hint("take another backup")
-                    })?;
-                }
+                kvorum_backup::unpack(&file.path, place).map_err(unusable)?;
                 (Origin::Backup(header.clone()), *to_revision, Store::open(place, &OPTIONS)?)
             }
             Self::Etcd { file, to_revision, checksum, keeps_history } => {

@@ -88,30 +88,13 @@ fn a_flipped_bit_is_found_wherever_it_is_and_its_file_is_named() {
 }
 
 #[test]
-fn a_flipped_bit_is_found_where_an_earlier_release_made_no_checksums_of_files() {
+fn file_without_a_checksum_fails_the_check_and_is_not_called_corrupt() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = Options::default();
-    options.create_if_missing(true);
-    options.set_enable_blob_files(true);
-    options.set_min_blob_size(500);
-    let db = DB::open(&options, dir.path()).unwrap();
-    for key in 0..400_u32 {
-        let length = if key % 20 == 0 { 500 } else { 40 };
-        db.put(key.to_be_bytes(), key.wrapping_mul(0x9e37_79b9).to_le_bytes().repeat(length / 4)).unwrap();
-    }
+    let db = DB::open_default(dir.path()).unwrap();
+    db.put(b"key", b"value").unwrap();
     db.flush().unwrap();
     drop(db);
-    assert!(check(dir.path()).unwrap().unwrap() > 400 * 40);
-    let files = stored(dir.path());
-    assert_eq!(files.len(), 2);
-    for file in files {
-        let unseen = unseen(dir.path(), &file, 61, |_| true);
-        // Of a file of values the values are read; its head and its end only name it.
-        let is_table = file.extension().is_some_and(|end| end == "sst");
-        let may_be_unseen =
-            |at: &usize| !is_table && (*at < 60 || at + 64 > file.metadata().unwrap().len() as usize);
-        assert!(unseen.iter().all(may_be_unseen), "{}: {unseen:?}", file.display());
-    }
+    assert!(!check(dir.path()).unwrap_err().is_damage());
 }
 
 #[test]
@@ -134,7 +117,6 @@ fn the_files_that_are_read_are_those_that_the_database_keeps() {
     drop(db);
     // A merge that was broken off may have left others.
     assert!(listed(dir.path()).is_subset(&stored(dir.path())));
-    assert!(data_files(dir.path()).unwrap().iter().all(|file| file.checksum.is_some()));
 }
 
 #[test]

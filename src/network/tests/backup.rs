@@ -44,8 +44,7 @@ fn a_backup_is_a_file_whose_revision_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("b.backup");
     std::fs::write(&path, &answer.body).unwrap();
-    let Verified { header, is_proven, .. } = kvorum_backup::verify(&path).unwrap();
-    assert!(is_proven);
+    let Verified { header, .. } = kvorum_backup::verify(&path).unwrap();
     assert_eq!(header.revision, t.revision());
     assert_eq!(answer.header("x-kvorum-revision"), Some(header.revision.to_string().as_str()));
 

@@ -3,7 +3,7 @@
 //! All of this blocks, and so it is done piece by piece on threads that may.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_archive::{Position, Segment};
@@ -12,7 +12,6 @@ use kvorum_backup::{Decoder, Fault, Header, Part, Unpacker};
 use super::{Object, ReplayError};
 use crate::access::Rules;
 use crate::codec::Reader;
-use crate::engine::check_old_files;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, ReadError, Store};
 use crate::store::applied::Applied;
@@ -27,7 +26,6 @@ const ENTRIES_PER_BATCH: usize = 1_024;
 pub(super) struct Laying {
     cluster_id: String,
     begin: Position,
-    place: PathBuf,
     decoder: Decoder,
     unpacker: Unpacker,
     header: Option<Header>,
@@ -39,7 +37,6 @@ impl Laying {
         Self {
             cluster_id: cluster_id.to_owned(),
             begin,
-            place: place.to_owned(),
             decoder: Decoder::default(),
             unpacker: Unpacker::new(place),
             header: None,
@@ -59,19 +56,12 @@ impl Laying {
     }
 
     /// Syncs it once all bytes have come. All of it is what was written then: the decoder has compared the
-    /// files' checksums, and those of an earlier release, which have none, are read.
+    /// files' checksums.
     pub(super) fn finish(self) -> Result<Header, ReplayError> {
         self.decoder.finish().map_err(|fault| self.spoiled(&fault))?;
         let header = self.header.clone().ok_or_else(|| self.spoiled(&Fault::NotBackup))?;
         self.unpacker.finish()?;
-        let checked = if self.decoder.is_proven() { Ok(()) } else { check_old_files(&self.place) };
-        match checked {
-            Ok(()) => Ok(header),
-            Err(error) if error.is_damage() => {
-                Err(ReplayError::spoiled(&self.cluster_id, Object::Base(self.begin), error))
-            }
-            Err(error) => Err(error.into()),
-        }
+        Ok(header)
     }
 
     fn spoiled(&self, fault: &Fault) -> ReplayError {

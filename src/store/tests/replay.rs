@@ -140,7 +140,7 @@ impl Archived {
         });
         if let Err(error) = packed {
             assert!(error.to_string().contains("is damaged"), "{error}");
-            // An earlier release did not look.
+            // Forge the end of the backup, which `pack` does not write after corrupt files.
             let files = fs::read_dir(&copy).unwrap().count() as u64;
             let (mut end, last) = ([&[0; 2][..], &files.to_le_bytes()].concat(), pieces.last().unwrap());
             let before = u64::from_le_bytes(*last.last_chunk().unwrap());
