@@ -29,11 +29,12 @@ const TAIL_LINES: usize = 15;
 
 /// Settings that must not come from the environment: those of one node, and those by which nodes
 /// would speak TLS in another way than they are asked to.
-const OWN_SETTINGS: [&str; 23] = [
+const OWN_SETTINGS: [&str; 24] = [
     "KVORUM_PEER_ADDR",
     "KVORUM_ADVERTISE_ADDR",
     "KVORUM_GRPC_ADDR",
     "KVORUM_CONFIG",
+    "KVORUM_JOIN_AS",
     "KVORUM_ENDPOINTS",
     "KVORUM_CERT_FILE",
     "KVORUM_KEY_FILE",
@@ -97,6 +98,7 @@ impl Fleet {
             command.env("KVORUM_CLUSTER_SECRET", secret).env_remove("KVORUM_CLUSTER_SECRET_FILE");
             let child = command
                 .args(["serve", "--id", &node.id.to_string(), "--http-addr", &node.addr])
+                .args(["--join", &plan.addrs().collect::<Vec<_>>().join(",")])
                 .arg("--data-dir")
                 .arg(&node.data_dir)
                 .args(node.grpc_addr.iter().flat_map(|addr| ["--grpc-addr", addr]))

@@ -1,14 +1,11 @@
-//! Makes running nodes a cluster.
+//! Waits until the running nodes are the voters of one cluster.
 //!
-//! It looks at what the nodes say and does what is missing, again and again, until
-//! nothing is: so it does not matter whether the cluster is new, complete, or was
-//! left half formed. Invariant: a node is initialised only if every node says that
-//! it belongs to no cluster, so that there are never two.
+//! The nodes bootstrap and join through their own `--join` list. Two requests remain. `init` skips the
+//! seconds for which new nodes listen for an existing cluster; it is sent only if no node has a cluster. A node
+//! that was removed or demoted in an earlier run ignores `--join`, so it is added again.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvorum_client::{Client, Error, MemberRole, Members, NodeRole};
 
 use super::plan::Plan;
@@ -17,182 +14,100 @@ use crate::output::Io;
 
 const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(100);
+
+/// Why the cluster is not ready.
+enum Obstacle {
+    /// What to wait for, and the last error if there was one.
+    Pending(String, Option<Error>),
+    /// Waiting would not help.
+    Fatal(Failure),
+}
 
 /// Waits until all nodes of `plan` run, are voters of one cluster, and are ready.
 ///
 /// # Errors
 /// The obstacle, if it cannot be overcome or takes longer than a minute.
 pub(super) async fn form(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    let mut waiting_for = String::new();
+    let (client, mut waiting_for, mut cause) = (client.with_timeout(CALL_TIMEOUT), String::new(), None);
     let steps = async {
-        io.stage("waiting for the nodes to answer");
-        for node in &plan.nodes {
-            waiting_for = format!("node {} to answer", node.id);
-            until(&client.only(&node.addr)?, Probe::Health, &mut waiting_for).await;
+        let mut obstacle = Obstacle::Pending("the nodes to answer".to_owned(), None);
+        loop {
+            match obstacle {
+                Obstacle::Fatal(failure) => return Err(failure),
+                Obstacle::Pending(next, error) => {
+                    if next != waiting_for {
+                        io.stage(&format!("waiting for {next}"));
+                    }
+                    (waiting_for, cause) = (next, error);
+                }
+            }
+            tokio::time::sleep(POLL).await;
+            let Err(next) = advance(plan, &client).await else { return Ok(()) };
+            obstacle = next;
         }
-        let client = initialised(plan, client, io).await?;
-        "the cluster to choose a leader".clone_into(&mut waiting_for);
-        io.stage("waiting for the cluster to choose a leader");
-        reconcile(plan, &client, &mut waiting_for, io).await?;
-        io.stage("waiting for the nodes to be ready");
-        for node in &plan.nodes {
-            waiting_for = format!("node {} to be ready", node.id);
-            until(&client.only(&node.addr)?, Probe::Ready, &mut waiting_for).await;
-        }
-        Ok(())
     };
     let outcome = tokio::time::timeout(FORM_TIMEOUT, steps).await;
     outcome.unwrap_or_else(|_| {
-        let message = format!("the cluster did not form within {FORM_TIMEOUT:?}; waiting for {waiting_for}");
+        let cause = cause.map_or_else(String::new, |error| format!(" ({error})"));
+        let message =
+            format!("the cluster did not form within {FORM_TIMEOUT:?}; waiting for {waiting_for}{cause}");
         let folder = plan.folder.display();
         Err(Failure::new(Exit::Unavailable, "timeout", message)
             .hint(format!("the nodes' logs are in {folder}")))
     })
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Probe {
-    Health,
-    Ready,
-}
-
-/// Asks until the answer is yes. The caller's time limit ends it.
-async fn until(client: &Client, probe: Probe, waiting_for: &mut String) {
-    let client = client.with_timeout(PROBE_TIMEOUT);
-    let awaited = waiting_for.clone();
-    loop {
-        let answer = match probe {
-            Probe::Health => client.health().await,
-            Probe::Ready => client.ready().await,
-        };
-        match answer {
-            Ok(()) => return,
-            Err(error) => *waiting_for = format!("{awaited} ({error})"),
-        }
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-/// A client for the nodes that belong to a cluster. Forms one of the first node
-/// alone if none does.
-async fn initialised(plan: &Plan, client: &Client, io: &mut Io<'_>) -> Result<Client, Failure> {
-    let asked = plan.nodes.iter().map(|node| async {
-        let status = client.only(&node.addr)?.with_timeout(CALL_TIMEOUT).status().await?;
+/// Checks the nodes once, and sends the request that is missing, if any.
+async fn advance(plan: &Plan, client: &Client) -> Result<(), Obstacle> {
+    let only = |addr: &str| client.only(addr).map_err(|error| Obstacle::Fatal(error.into()));
+    let mut initialised = Vec::new();
+    for node in &plan.nodes {
+        let status = only(&node.addr)?.status().await.map_err(pending("the nodes to answer"))?;
         if status.node_id != node.id {
             let who = format!(
                 "node {} answers at {}, where node {} was to listen",
                 status.node_id, node.addr, node.id
             );
-            return Err(Failure::failed("local", who));
+            return Err(Obstacle::Fatal(Failure::failed("local", who)));
         }
-        Ok((node.addr.as_str(), status.role != NodeRole::Uninitialized))
-    });
-    let mut members = Vec::new();
-    for answer in join_all(asked).await {
-        let (addr, initialised) = answer?;
-        members.extend(initialised.then_some(addr));
+        initialised.extend((status.role != NodeRole::Uninitialized).then_some(node.addr.as_str()));
     }
-    if members.is_empty() {
-        io.stage("forming a new cluster");
-        let first = plan.addrs().next().unwrap_or_default();
-        match client.only(first)?.with_timeout(CALL_TIMEOUT).init(&[]).await {
-            // An unknown outcome shows in what the cluster says next.
-            Ok(()) | Err(Error::OutcomeUnknown { .. }) => {}
-            Err(Error::Api { code, .. }) if code == "already_initialized" => {}
-            Err(error) => return Err(error.into()),
-        }
-        members.push(first);
+    let election = "the cluster to choose a leader";
+    if initialised.is_empty() {
+        only(plan.addrs().next().unwrap_or_default())?.init(&[]).await.map_err(pending(election))?;
+        return Err(Obstacle::Pending(election.to_owned(), None));
     }
     // Nodes outside the cluster cannot speak for it.
-    narrowed(client, &members)
-}
-
-fn narrowed(client: &Client, addrs: &[&str]) -> Result<Client, Failure> {
-    Ok(client.among(addrs.iter().copied())?.with_timeout(CALL_TIMEOUT))
-}
-
-/// Adds and promotes what is missing.
-async fn reconcile(
-    plan: &Plan,
-    client: &Client,
-    waiting_for: &mut String,
-    io: &mut Io<'_>,
-) -> Result<(), Failure> {
-    loop {
-        let step = match client.members().await {
-            Ok(members) => {
-                check_addresses(plan, &members)?;
-                next_step(plan, &members)
-            }
-            Err(error) => {
-                endure(error, waiting_for)?;
-                Step::Wait
-            }
-        };
-        let outcome = match step {
-            Step::Nothing => return Ok(()),
-            Step::Wait => Ok(()),
-            Step::Add(id, addr) => {
-                *waiting_for = format!("node {id} to join");
-                io.stage(&format!("adding node {id}"));
-                client.add_member(id, &addr).await
-            }
-            Step::Vote(voters) => {
-                "all nodes to become voters".clone_into(waiting_for);
-                io.stage("making all nodes voters");
-                client.change_membership(&voters).await
-            }
-        };
-        outcome.or_else(|error| endure(error, waiting_for))?;
-        tokio::time::sleep(POLL).await;
+    let cluster = client.among(initialised.iter().copied()).map_err(pending(election))?;
+    let members = cluster.members().await.map_err(pending(election))?;
+    check_addresses(plan, &members).map_err(Obstacle::Fatal)?;
+    if members.leader_id.is_none() {
+        return Err(Obstacle::Pending(election.to_owned(), None));
     }
-}
-
-/// Passes over an error that time mends.
-fn endure(error: Error, waiting_for: &mut String) -> Result<(), Failure> {
-    let passing = exit_of(&error) == Exit::Unavailable || matches!(error, Error::Api { status: 409, .. });
-    if !passing {
-        return Err(error.into());
+    let is_voter = |id| members.members.iter().any(|it| it.id == id && it.role == MemberRole::Voter);
+    if let Some(node) = plan.nodes.iter().find(|node| !is_voter(node.id)) {
+        let join = format!("node {} to join", node.id);
+        if initialised.contains(&node.addr.as_str()) {
+            cluster.add_node(Some(node.id), &node.addr, true).await.map_err(pending(&join))?;
+        }
+        return Err(Obstacle::Pending(join, None));
     }
-    let awaited = waiting_for.split(" (").next().unwrap_or_default();
-    *waiting_for = format!("{awaited} ({error})");
+    for addr in plan.addrs() {
+        only(addr)?.ready().await.map_err(pending("the nodes to be ready"))?;
+    }
     Ok(())
 }
 
-/// The next thing that is missing.
-#[derive(Debug, PartialEq, Eq)]
-enum Step {
-    /// Nothing: all nodes are voters.
-    Nothing,
-    /// A leader.
-    Wait,
-    /// A member.
-    Add(u64, String),
-    /// A vote for some members; all voters there are to be.
-    Vote(Vec<u64>),
-}
-
-fn next_step(plan: &Plan, members: &Members) -> Step {
-    if members.leader_id.is_none() {
-        return Step::Wait;
+/// Classifies the error of a request that was sent while waiting for `what`.
+fn pending(what: &str) -> impl Fn(Error) -> Obstacle {
+    move |error| {
+        if exit_of(&error) == Exit::Unavailable || matches!(error, Error::Api { status: 409, .. }) {
+            Obstacle::Pending(what.to_owned(), Some(error))
+        } else {
+            Obstacle::Fatal(error.into())
+        }
     }
-    let known: BTreeSet<_> = members.members.iter().map(|member| member.id).collect();
-    if let Some(missing) = plan.nodes.iter().find(|node| !known.contains(&node.id)) {
-        return Step::Add(missing.id, missing.addr.clone());
-    }
-    let voters: BTreeSet<_> = members
-        .members
-        .iter()
-        .filter(|member| member.role == MemberRole::Voter)
-        .map(|member| member.id)
-        .collect();
-    let wanted: BTreeSet<_> = plan.nodes.iter().map(|node| node.id).collect();
-    if wanted.is_subset(&voters) {
-        return Step::Nothing;
-    }
-    Step::Vote(voters.union(&wanted).copied().collect())
 }
 
 /// Refuses to go on where waiting would be in vain: the cluster in the folder has

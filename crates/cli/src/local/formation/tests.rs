@@ -1,5 +1,4 @@
-//! The next step of formation, given what the cluster says, and a whole formation against
-//! scripted nodes.
+//! Checks of the membership, and a whole bootstrap against scripted nodes.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -26,22 +25,7 @@ fn members(leader: Option<u64>, members: &[(u64, &str, &str)]) -> Members {
 }
 
 const ONE: (u64, &str, &str) = (1, "127.0.0.1:21001", "voter");
-const TWO: (u64, &str, &str) = (2, "127.0.0.1:21002", "learner");
 const TWO_VOTES: (u64, &str, &str) = (2, "127.0.0.1:21002", "voter");
-
-#[test]
-fn what_is_missing_is_added_before_votes_are_given() {
-    assert_eq!(next_step(&plan(2), &members(None, &[ONE])), Step::Wait);
-    assert_eq!(next_step(&plan(2), &members(Some(1), &[ONE])), Step::Add(2, TWO.1.to_owned()));
-    assert_eq!(next_step(&plan(2), &members(Some(1), &[ONE, TWO])), Step::Vote(vec![1, 2]));
-    assert_eq!(next_step(&plan(2), &members(Some(1), &[ONE, TWO_VOTES])), Step::Nothing);
-}
-
-#[test]
-fn members_outside_the_plan_keep_their_votes() {
-    let seven = (7, "10.0.0.7:1", "voter");
-    assert_eq!(next_step(&plan(2), &members(Some(1), &[ONE, TWO, seven])), Step::Vote(vec![1, 2, 7]));
-}
 
 #[test]
 fn a_cluster_of_other_ports_is_refused_with_both_addresses() {
@@ -62,6 +46,8 @@ fn too_few_nodes_for_a_majority_are_refused() {
 struct Cluster {
     calls: Vec<String>,
     members: Vec<Value>,
+    /// The addresses of nodes 2 and 3.
+    others: [String; 2],
 }
 
 fn answer(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
@@ -69,8 +55,9 @@ fn answer(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let member = |id: u64, addr: &str, role: &str| json!({ "id": id, "addr": addr, "role": role });
     let host = request.header("host").unwrap();
+    let [second, third] = cluster.others.clone();
     match request.target.as_str() {
-        "/health" | "/ready" => return Reply::reply(200, "{}"),
+        "/ready" => return Reply::reply(200, "{}"),
         "/v1/status" => {
             let known = cluster.members.iter().any(|member| member["id"] == id);
             let role = if known { "follower" } else { "uninitialized" };
@@ -81,18 +68,17 @@ fn answer(cluster: &Mutex<Cluster>, id: u64, request: &Request) -> Reply {
             let body = json!({ "cluster_id": "ab", "leader_id": 1, "members": cluster.members });
             return Reply::reply(200, body.to_string());
         }
-        "/init" => cluster.members.push(member(id, host, "voter")),
-        "/v1/members" => {
-            let addr = body["addr"].as_str().unwrap();
-            cluster.members.push(member(body["id"].as_u64().unwrap(), addr, "learner"));
-        }
-        "/change-membership" => {
-            cluster.members.iter_mut().for_each(|member| member["role"] = "voter".into());
-        }
+        // As if node 3 had been demoted since.
+        "/init" => cluster.members.extend([
+            member(1, host, "voter"),
+            member(2, &second, "voter"),
+            member(3, &third, "learner"),
+        ]),
+        "/v1/members" => cluster.members.iter_mut().for_each(|member| member["role"] = "voter".into()),
         other => panic!("unexpected call of {other}"),
     }
     cluster.calls.push(format!("{id} {} {body}", request.target));
-    Reply::reply(200, "\"Ok\"")
+    Reply::reply(200, r#"{"id":3}"#)
 }
 
 #[tokio::test]
@@ -104,6 +90,7 @@ async fn a_new_cluster_forms_once_and_a_formed_one_is_left_alone() {
         nodes.push(Scripted::start(move |request| answer(&cluster, id, request)).await);
     }
     let addrs: Vec<_> = nodes.iter().map(Scripted::addr).collect();
+    cluster.lock().unwrap().others = [addrs[1].to_owned(), addrs[2].to_owned()];
     let plan = Plan::at(Path::new("d"), &addrs);
     let client = Client::builder().endpoints(addrs.iter().copied()).build().unwrap();
     for _ in 0..2 {
@@ -114,9 +101,7 @@ async fn a_new_cluster_forms_once_and_a_formed_one_is_left_alone() {
     let calls = cluster.lock().unwrap().calls.clone();
     let expected = [
         "1 /init []".to_owned(),
-        format!("1 /v1/members {}", json!({ "addr": addrs[1], "id": 2 })),
-        format!("1 /v1/members {}", json!({ "addr": addrs[2], "id": 3 })),
-        "1 /change-membership [1,2,3]".to_owned(),
+        format!("1 /v1/members {}", json!({ "addr": addrs[2], "id": 3, "promote": true })),
     ];
     assert_eq!(calls, expected);
 }
