@@ -90,6 +90,17 @@ pub struct RangeQuery {
 }
 
 impl RangeQuery {
+    /// Every key with its value, at the current revision and without limits.
+    pub const ALL: Self = Self {
+        start: Bytes::new(),
+        end: None,
+        at: None,
+        limit: usize::MAX,
+        max_bytes: usize::MAX,
+        keys_only: false,
+        count_only: false,
+    };
+
     /// The keys that it may meet.
     pub fn keys(&self) -> KeyRange {
         match &self.end {

@@ -79,15 +79,7 @@ impl Store {
     fn read_all(&self, meter: &Meter<'_>) -> Result<(), ReadError> {
         let mut start = Bytes::new();
         loop {
-            let query = RangeQuery {
-                start,
-                end: None,
-                at: None,
-                limit: usize::MAX,
-                max_bytes: BYTES_AT_ONCE,
-                keys_only: false,
-                count_only: false,
-            };
+            let query = RangeQuery { start, max_bytes: BYTES_AT_ONCE, ..RangeQuery::ALL };
             let page = self.range(&query, meter)?;
             let Some(last) = page.items.last().filter(|_| page.more) else { return Ok(()) };
             // The first key that can follow.

@@ -205,15 +205,7 @@ pub(super) mod tests {
         for at in [store.revision(), store.revision() - 1] {
             let (mut start, mut keys, mut gaps) = (Bytes::new(), Vec::new(), Vec::new());
             loop {
-                let query = RangeQuery {
-                    start: start.clone(),
-                    end: None,
-                    at: Some(at),
-                    limit: 700,
-                    max_bytes: usize::MAX,
-                    keys_only: false,
-                    count_only: false,
-                };
+                let query = RangeQuery { start: start.clone(), at: Some(at), limit: 700, ..RangeQuery::ALL };
                 match store.readable(&query, &Meter::unlimited()).unwrap() {
                     Readable::Page { page, .. } => {
                         keys.extend(page.items.iter().map(|item| item.key.clone()));

@@ -26,15 +26,7 @@ mod versions;
 
 use model::{Model, Op, Step, query, steps};
 
-const ANYTHING: RangeQuery = RangeQuery {
-    start: Bytes::new(),
-    end: None,
-    at: None,
-    limit: usize::MAX,
-    max_bytes: usize::MAX,
-    keys_only: false,
-    count_only: false,
-};
+const ANYTHING: RangeQuery = RangeQuery::ALL;
 
 fn small() -> EngineOptions {
     EngineOptions::of(1 << 20, 1 << 19)

@@ -209,15 +209,7 @@ impl Rest {
 }
 
 fn page_from(start: Bytes, at: Option<i64>) -> RangeQuery {
-    RangeQuery {
-        start,
-        end: None,
-        at,
-        limit: usize::MAX,
-        max_bytes: PAGE_BYTES,
-        keys_only: false,
-        count_only: false,
-    }
+    RangeQuery { start, at, max_bytes: PAGE_BYTES, ..RangeQuery::ALL }
 }
 
 /// Renders a page as a piece of a [`ReadAllResponse`], and returns it with the first key of the next page.

@@ -21,7 +21,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use openraft::vote::RaftLeaderId as _;
 
 use super::applied::Applied;
@@ -184,14 +183,6 @@ pub fn leap(store: &Store, unseen: i64, revives_leases: bool) -> Result<i64, Sto
 /// # Errors
 /// When they can't be read.
 pub fn count_keys(store: &Store, meter: &Meter<'_>) -> Result<u64, ReadError> {
-    let all = RangeQuery {
-        start: Bytes::new(),
-        end: None,
-        at: None,
-        limit: 0,
-        max_bytes: 0,
-        keys_only: true,
-        count_only: true,
-    };
+    let all = RangeQuery { limit: 0, max_bytes: 0, keys_only: true, count_only: true, ..RangeQuery::ALL };
     Ok(store.range(&all, meter)?.count.unwrap_or_default())
 }

@@ -101,11 +101,8 @@ impl Past for Opened {
             // The least key after the last one.
             start: after.map_or_else(|| keys.start().clone(), |after| [after, b"\0"].concat().into()),
             end: keys.end(),
-            at: None,
-            limit: usize::MAX,
             max_bytes: PAGE_BYTES,
-            keys_only: false,
-            count_only: false,
+            ..RangeQuery::ALL
         };
         let page = self.store.range(&query, &Meter::unlimited()).map_err(|error| self.failed(&error))?;
         Ok(page.items.into_iter().map(|KeyValue { key, record }| item(key, record)).collect())

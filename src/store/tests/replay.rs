@@ -30,15 +30,7 @@ struct Seen {
 }
 
 fn items_at(store: &Store, revision: i64) -> Vec<KeyValue> {
-    let query = RangeQuery {
-        start: Bytes::new(),
-        end: None,
-        at: Some(revision),
-        limit: usize::MAX,
-        max_bytes: usize::MAX,
-        keys_only: false,
-        count_only: false,
-    };
+    let query = RangeQuery { at: Some(revision), ..RangeQuery::ALL };
     store.range(&query, &Meter::unlimited()).unwrap().items
 }
 

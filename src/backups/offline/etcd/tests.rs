@@ -151,15 +151,7 @@ fn refused(file: &Path, to_revision: Option<i64>) -> String {
 }
 
 fn state_of(store: &Store, at: Option<i64>) -> State {
-    let everything = RangeQuery {
-        start: Bytes::new(),
-        end: None,
-        at,
-        limit: usize::MAX,
-        max_bytes: usize::MAX,
-        keys_only: false,
-        count_only: false,
-    };
+    let everything = RangeQuery { at, ..RangeQuery::ALL };
     let page = store.range(&everything, &Meter::unlimited()).unwrap();
     page.items.into_iter().map(|item| (item.key, item.record)).collect()
 }
