@@ -1,9 +1,8 @@
 //! Holds a server to etcd's behaviour, by clients that know nothing of the server.
 //!
-//! [`differential`] asks two servers the same and compares every answer; [`watch`]
-//! records what watchers were told while writers wrote, and checks it against etcd's
-//! six promises. Nothing here depends on Kvorum: both work on any server of the
-//! interface, and are proved on etcd itself.
+//! [`differential`] sends the same requests to two servers and compares every response. The binary's
+//! `watch` command checks etcd's watch guarantees with the torture's watchers and checkers. Neither depends
+//! on the Kvorum server: both work on any server of the API, and are validated against etcd itself.
 
 pub mod answer;
 pub mod differential;
@@ -12,4 +11,3 @@ pub mod server;
 pub mod step;
 pub mod users;
 pub mod versions;
-pub mod watch;

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use clap::{Args, Parser, Subcommand};
 use kvorum_conformance::differential::{self, Plan, Servers};
-use kvorum_conformance::watch;
+use kvorum_torture::workload::external;
 
 /// Compares a server with etcd, and checks the promises of its watches.
 #[derive(Parser)]
@@ -32,7 +32,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Watches while writers write, and checks what was seen.
-    Watch(watch::Plan),
+    Watch(external::Plan),
 }
 
 #[derive(Args)]
@@ -80,8 +80,8 @@ async fn compare(args: Compare, plan: &Plan) -> Result<bool, Box<dyn std::error:
     Ok(findings.differences.is_empty())
 }
 
-async fn check_watches(plan: &watch::Plan) -> Result<bool, Box<dyn std::error::Error>> {
-    let report = watch::observe(plan).await?;
-    write!(io::stdout(), "{report}")?;
-    Ok(report.violations.is_empty())
+async fn check_watches(plan: &external::Plan) -> Result<bool, Box<dyn std::error::Error>> {
+    let verdict = external::run(plan).await?;
+    write!(io::stdout(), "{verdict}")?;
+    Ok(verdict.passed())
 }

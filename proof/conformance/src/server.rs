@@ -52,7 +52,7 @@ impl ServerError {
 }
 
 /// The address `HOST:PORT`, to be connected to.
-pub(crate) fn address(endpoint: &str) -> Result<Endpoint, ServerError> {
+fn address(endpoint: &str) -> Result<Endpoint, ServerError> {
     Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|source| ServerError::connect(endpoint, source))
 }

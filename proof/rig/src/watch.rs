@@ -118,19 +118,15 @@ impl<'a, C: Change> Judge<'a, C> {
         self.watch.next.get_or_insert(revision + 1);
     }
 
-    /// A message with changes comes, or a `fragment` of one whose rest follows. `revision` is its header's.
-    pub fn events(&mut self, events: &'a [C], revision: i64, fragment: bool) {
+    /// Checks a complete event response whose header has `revision`.
+    pub fn events(&mut self, events: &'a [C], revision: i64) {
         for event in events {
             self.event(event);
         }
         let Some(last) = self.watch.last else { return };
-        if fragment {
-            self.all_told(last - 1, Promise::Reliable);
-        } else {
-            self.all_told(last, Promise::Reliable);
-            self.watch.whole = Some(last);
-            self.resume_point(revision);
-        }
+        self.all_told(last, Promise::Reliable);
+        self.watch.whole = Some(last);
+        self.resume_point(revision);
     }
 
     /// The server says that it has told everything up to a revision.

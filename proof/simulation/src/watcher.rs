@@ -44,7 +44,7 @@ impl Watcher {
 
     /// All it was told.
     pub(crate) fn log(&self) -> WatchLog {
-        WatchLog { watcher: 0, way: Way::Grpc, prefix: String::new(), notes: self.notes.borrow().clone() }
+        WatchLog::new(0, Way::Grpc, String::new(), self.notes.borrow().clone())
     }
 
     fn note(&self, note: WatchNote) {
@@ -120,6 +120,7 @@ impl Watcher {
                     key: String::from_utf8_lossy(event.key()).into_owned(),
                     mod_revision: event.revision(),
                     record: event.record().map(record),
+                    previous: None,
                 };
                 self.note(WatchNote::Events { at, revision, events: events.iter().map(event).collect() });
                 self.resume_point.set(revision);

@@ -300,6 +300,9 @@ pub struct Event {
     pub mod_revision: i64,
     /// The new record, or `None` if it was deleted.
     pub record: Option<Record>,
+    /// The record before the change, if the watcher asked for it and the key existed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<Record>>,
 }
 
 /// An event in the life of a watcher, in its order.
@@ -354,6 +357,19 @@ pub enum WatchNote {
     },
 }
 
+/// Options of a watch that only the gRPC API has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchOptions {
+    /// If set, the prefix is the first key of a range with this exclusive end; empty selects that key alone.
+    pub range_end: Option<String>,
+    /// Events include the previous record.
+    pub prev_kv: bool,
+    /// The server may split a response into fragments.
+    pub fragment: bool,
+    /// The server must end the stream when it has no leader.
+    pub require_leader: bool,
+}
+
 /// All that a watcher was told during the run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchLog {
@@ -365,9 +381,27 @@ pub struct WatchLog {
     pub prefix: String,
     /// The events in its life.
     pub notes: Vec<WatchNote>,
+    /// The further options of its requests.
+    pub options: WatchOptions,
+    /// The revision through which it must have received every event, if it was not free to stop earlier.
+    pub until: Option<i64>,
 }
 
 impl WatchLog {
+    /// Creates the log of a prefix watcher with default options.
+    pub fn new(watcher: u32, way: Way, prefix: String, notes: Vec<WatchNote>) -> Self {
+        Self { watcher, way, prefix, notes, options: WatchOptions::default(), until: None }
+    }
+
+    /// Returns true if the watch covers `key`.
+    pub fn covers(&self, key: &str) -> bool {
+        match self.options.range_end.as_deref() {
+            None => key.starts_with(&self.prefix),
+            Some("") => key == self.prefix,
+            Some(end) => (self.prefix.as_str()..end).contains(&key),
+        }
+    }
+
     /// All changes that it was told.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
         self.notes

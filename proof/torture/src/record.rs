@@ -194,8 +194,8 @@ mod tests {
             outcome: outcome.clone(),
         };
         let events = vec![
-            Event { key: key(), mod_revision: number, record: None },
-            Event { key: key(), mod_revision: number, record: Some(record(text.to_owned())) },
+            Event { key: key(), mod_revision: number, record: None, previous: None },
+            Event { key: key(), mod_revision: number, record: Some(record(text.to_owned())), previous: None },
         ];
         let notes = vec![
             WatchNote::Opened { at: 1, node: 2, from_revision: 0 },
@@ -218,7 +218,7 @@ mod tests {
         let restored = [Moment::Revision(number), Moment::Time(u64::MAX)].map(restored).to_vec();
         History {
             operations: calls.iter().cycle().zip(outcomes.iter().cycle()).take(20).map(operation).collect(),
-            watches: vec![WatchLog { watcher: 1, way: Way::Grpc, prefix: text.to_owned(), notes }],
+            watches: vec![WatchLog::new(1, Way::Grpc, text.to_owned(), notes)],
             holdings: vec![holding],
             bank_total: (number != 0).then_some(number),
             final_states: vec![state],

@@ -215,7 +215,7 @@ impl<'h> Truth<'h> {
 
 /// Checks that a change follows from the record before it.
 fn follows(fact: &Fact<'_>, verdict: &mut Verdict) {
-    let Event { key, mod_revision, record } = fact.event;
+    let Event { key, mod_revision, record, .. } = fact.event;
     let Some(record) = record else {
         if fact.before.is_none() {
             verdict.problem((CHECK, "record"), Some(key), &[], || {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvorum_rig::watch::{Breach, Change, Judge};
 
 use super::Verdict;
-use super::truth::Truth;
+use super::truth::{Fact, Truth};
 use crate::history::{Event, History, WatchLog, WatchNote};
 
 const CHECK: &str = "watch";
@@ -25,13 +25,20 @@ impl Change for Event {
 
 /// Judges all watchers.
 pub(super) fn check(history: &History, truth: &Truth<'_>, verdict: &mut Verdict) {
-    let mut by_prefix: BTreeMap<&str, Vec<&WatchLog>> = BTreeMap::new();
+    let mut by_request: BTreeMap<_, Vec<&WatchLog>> = BTreeMap::new();
     for watch in &history.watches {
-        by_prefix.entry(&watch.prefix).or_default().push(watch);
+        let request = (&watch.prefix, &watch.options.range_end, watch.options.prev_kv);
+        by_request.entry(request).or_default().push(watch);
     }
-    for (prefix, watches) in by_prefix {
-        let events = truth.facts().iter().map(|fact| fact.event);
-        let due: Vec<_> = events.filter(|event| event.key.starts_with(prefix)).collect();
+    for ((.., prev_kv), watches) in by_request {
+        let is_watched =
+            |fact: &&Fact<'_>| watches.first().is_some_and(|watch| watch.covers(&fact.event.key));
+        let expected = |fact: &Fact<'_>| {
+            let previous = fact.before.filter(|_| prev_kv).cloned().map(Box::new);
+            Event { previous, ..fact.event.clone() }
+        };
+        let events: Vec<_> = truth.facts().iter().filter(is_watched).map(expected).collect();
+        let due: Vec<_> = events.iter().collect();
         for watch in watches {
             check_watcher(watch, &due, truth.last_revision(), verdict);
         }
@@ -59,7 +66,7 @@ fn check_watcher(watch: &WatchLog, due: &[&Event], last: i64, verdict: &mut Verd
             WatchNote::Events { revision, events, .. } => {
                 verdict.count("watch.messages", 1);
                 verdict.count("watch.events", events.len() as u64);
-                judge.events(events, *revision, false);
+                judge.events(events, *revision);
             }
             WatchNote::Progress { revision, .. } => {
                 verdict.count("watch.progress", 1);
@@ -87,7 +94,7 @@ fn check_watcher(watch: &WatchLog, due: &[&Event], last: i64, verdict: &mut Verd
         }
     }
     verdict.count("watch.reached_the_end", u64::from(judge.awaited() > Some(last)));
-    for Breach { promise, change, text } in judge.finish(None) {
+    for Breach { promise, change, text } in judge.finish(watch.until) {
         broken(verdict, &format!("{promise:?}").to_lowercase(), Some(&change.key), &text);
     }
 }

@@ -55,14 +55,14 @@ fn whole(text: &str) -> String {
         WatchNote::Events {
             at: 1,
             revision: 3,
-            events: vec![Event { key: text.to_owned(), mod_revision: 3, record: None }],
+            events: vec![Event { key: text.to_owned(), mod_revision: 3, record: None, previous: None }],
         },
         WatchNote::Lost { at: 2, reason: text.to_owned() },
     ];
     let holding = Holding { client: 1, lock: text.to_owned(), lease: 1, fencing: 2, from: 3, until: 4 };
     let history = History {
         operations: operations(text, 400),
-        watches: vec![WatchLog { watcher: 1, way: Way::Grpc, prefix: String::new(), notes }],
+        watches: vec![WatchLog::new(1, Way::Grpc, String::new(), notes)],
         holdings: vec![holding],
         ..History::default()
     };

@@ -6,6 +6,7 @@
 
 mod crew;
 pub mod demands;
+pub mod external;
 mod judge;
 mod locks;
 mod network;

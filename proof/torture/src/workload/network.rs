@@ -167,7 +167,7 @@ fn seconds(number: i64) -> Option<Duration> {
 impl Wire for Network {
     fn choose_way(&mut self, call: &Call, dice: &mut Dice) -> Way {
         match call {
-            Call::Txn { .. } if dice.chance(50) => Way::Http,
+            Call::Txn { .. } if self.shared.external.is_none() && dice.chance(50) => Way::Http,
             Call::Txn { .. } => Way::Grpc,
             Call::SeedWrite { .. } | Call::SeedRead { .. } => Way::Seed,
         }
@@ -254,7 +254,7 @@ impl Wire for Network {
     ) {
         let way = if dice.chance(50) { Way::Http } else { Way::Grpc };
         let (prefix, dialer) = (prefix.to_owned(), self.shared.dialer.clone());
-        let wish = Wish { prefix, from_revision: 0, resumes: false, user: self.user, dialer };
+        let wish = Wish { prefix, user: self.user, dialer, ..Wish::default() };
         watch::glance(way, endpoint, &wish, (time, self.shared.limit), tell).await;
     }
 

@@ -12,6 +12,7 @@ use kvorum_rig::dice::Dice;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::external::Exemptions;
 use super::rights::{Change, Changed, Host};
 use super::users::User;
 use super::wire::{Granted, Renewal, Wire};
@@ -56,6 +57,8 @@ pub struct Shared {
     pub(super) has_users: bool,
     /// The way to the nodes.
     pub(super) dialer: Dialer,
+    /// Set if the cluster is external, which is reached over gRPC only.
+    pub(super) external: Option<Exemptions>,
 }
 
 impl Shared {
@@ -77,6 +80,7 @@ impl Shared {
             next_value: AtomicU64::new(0),
             has_users: false,
             dialer: Dialer::default(),
+            external: None,
         }
     }
 

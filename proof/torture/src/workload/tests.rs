@@ -98,7 +98,7 @@ fn answers_that_none_may_get_are_named() {
     let reasons =
         ["504 outcome_unknown", "strange answer 200 {}", "400 invalid_request", "400 invalid_request"];
     let lost = WatchNote::Lost { at: 1, reason: "strange event over gRPC".to_owned() };
-    let watch = WatchLog { watcher: 1, way: Way::Grpc, prefix: String::new(), notes: vec![lost] };
+    let watch = WatchLog::new(1, Way::Grpc, String::new(), vec![lost]);
     let recorded = Recorded {
         operations: reasons.into_iter().map(operation).collect(),
         watches: vec![watch],

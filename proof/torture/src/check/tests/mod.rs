@@ -77,7 +77,7 @@ fn sound() -> History {
     registers.push(WatchNote::Lost { at: 2_000_000_001, reason: "reset".to_owned() });
     registers.extend(watch_notes(&scene.model, "reg/", 5, 2));
     registers.push(WatchNote::Progress { at: 3_000_000_000, revision: 15 });
-    let watch = WatchLog { watcher: 2, way: Way::Grpc, prefix: "reg/".to_owned(), notes: registers };
+    let watch = WatchLog::new(2, Way::Grpc, "reg/".to_owned(), registers);
     scene.history.watches.push(watch);
     scene.finish()
 }

@@ -53,7 +53,7 @@ impl Model {
             None => drop(self.records.remove(key)),
         }
         self.past.entry(key.to_owned()).or_default().push((revision, record.clone()));
-        Event { key: key.to_owned(), mod_revision: revision, record }
+        Event { key: key.to_owned(), mod_revision: revision, record, previous: None }
     }
 
     fn step(&mut self, step: &Step, revision: i64, events: &mut Vec<Event>) -> StepResult {
@@ -249,7 +249,7 @@ impl Scene {
     pub(super) fn finish(mut self) -> History {
         for (watcher, way) in [(0, Way::Http), (1, Way::Grpc)] {
             let notes = watch_notes(&self.model, "", 2, 1 + watcher);
-            let log = WatchLog { watcher: watcher as u32, way, prefix: String::new(), notes };
+            let log = WatchLog::new(watcher as u32, way, String::new(), notes);
             self.history.watches.insert(watcher, log);
         }
         self.history.final_states = (1..=3).map(|node| self.model.node_state(node)).collect();

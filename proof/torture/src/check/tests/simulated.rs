@@ -299,7 +299,7 @@ impl Simulation {
             let notes = watch(&mut self.dice, &self.scene.model, prefix);
             let way = if watcher % 2 == 0 { Way::Grpc } else { Way::Http };
             let watcher = watcher as u32;
-            self.scene.history.watches.push(WatchLog { watcher, way, prefix: prefix.to_owned(), notes });
+            self.scene.history.watches.push(WatchLog::new(watcher, way, prefix.to_owned(), notes));
         }
         self.scene.history.final_states = (1..=3).map(|node| self.scene.model.node_state(node)).collect();
         self.scene.history

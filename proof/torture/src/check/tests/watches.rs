@@ -44,7 +44,7 @@ fn created(revision: i64) -> WatchNote {
 
 fn with_watcher(prefix: &str, notes: Vec<WatchNote>) -> History {
     let mut history = sound();
-    history.watches.push(WatchLog { watcher: 9, way: Way::Grpc, prefix: prefix.to_owned(), notes });
+    history.watches.push(WatchLog::new(9, Way::Grpc, prefix.to_owned(), notes));
     history
 }
 
@@ -125,5 +125,50 @@ fn promises_that_are_broken() {
     ] {
         let verdict = check(&with_watcher(prefix, notes.clone()));
         assert!(kinds(&verdict).iter().any(|kind| kind == expected), "{expected} {notes:?}:\n{verdict}");
+    }
+}
+
+/// Returns the kinds of violations after `edit` has changed the log of the added watcher.
+fn violations(prefix: &str, notes: Vec<WatchNote>, edit: impl FnOnce(&mut WatchLog)) -> Vec<String> {
+    let mut history = with_watcher(prefix, notes);
+    edit(history.watches.last_mut().unwrap());
+    kinds(&check(&history))
+}
+
+#[test]
+fn watcher_must_receive_every_event_through_its_final_revision() {
+    let until =
+        |revision| violations("", vec![opened(2), message(&[2], "")], |log| log.until = Some(revision));
+    assert!(until(2).is_empty());
+    assert_eq!(until(3), ["watch/reliable"]);
+}
+
+#[test]
+fn key_and_range_watchers_receive_exactly_their_keys() {
+    let run = |end: &str, sent| {
+        let notes = vec![opened(2), message(&[2], sent)];
+        violations("bank/a", notes, |log| log.options.range_end = Some(end.to_owned()))
+    };
+    for end in ["", "bank/b"] {
+        assert!(run(end, "bank/a").is_empty());
+        assert_eq!(run(end, "bank/"), ["watch/faithful"]);
+    }
+    assert!(run("bank0", "bank/").is_empty());
+    assert!(run("bank0", "bank/a").contains(&"watch/atomic".to_owned()));
+}
+
+#[test]
+fn previous_record_must_be_correct_and_requested() {
+    let history = sound();
+    let versions: Vec<_> = history.watches[1].events().filter(|event| event.key == "bank/a").collect();
+    let run = |prev_kv, previous: Option<&Event>| {
+        let previous = previous.and_then(|event| event.record.clone()).map(Box::new);
+        let events = vec![Event { previous, ..versions[1].clone() }];
+        let notes = vec![opened(13), WatchNote::Events { at: 9_000_000_000, revision: 13, events }];
+        violations("bank/a", notes, |log| log.options.prev_kv = prev_kv)
+    };
+    assert!(run(true, Some(versions[0])).is_empty());
+    for (prev_kv, previous) in [(true, None), (true, Some(versions[1])), (false, Some(versions[0]))] {
+        assert_eq!(run(prev_kv, previous), ["watch/faithful"]);
     }
 }

@@ -84,7 +84,7 @@ fn opened(at: Nanos, from_revision: i64) -> WatchNote {
 }
 
 fn events(at: Nanos, mod_revision: i64) -> WatchNote {
-    let event = Event { key: "reg/a".to_owned(), mod_revision, record: None };
+    let event = Event { key: "reg/a".to_owned(), mod_revision, record: None, previous: None };
     WatchNote::Events { at: at * SECOND, revision: event.mod_revision, events: vec![event] }
 }
 

@@ -19,7 +19,7 @@ use self::stream::{Stream, Told};
 use super::Endpoint;
 use super::session::{Phase, Shared};
 use super::users::User;
-use crate::history::{NodeId, WatchLog, WatchNote, Way, keys};
+use crate::history::{NodeId, WatchLog, WatchNote, WatchOptions, Way, keys};
 
 /// How often a stream is asked how far it is.
 const ASKS: Duration = Duration::from_secs(1);
@@ -47,6 +47,8 @@ struct Watcher {
     end: Option<Instant>,
     /// The one node that it watches at, whatever that does not tell it.
     only: Option<Endpoint>,
+    /// How long it stays on one node; `None` for a random time.
+    stay: Option<Duration>,
 }
 
 /// Why a stream was left.
@@ -67,6 +69,32 @@ pub(super) async fn complete(
 ) -> WatchLog {
     let watcher = Watcher::new(shared, dice, way, String::new(), Some(2));
     Watcher { seen: Some(seen), ..watcher }.work(Some(first)).await
+}
+
+/// The nodes that a watcher uses.
+pub(super) enum Placement {
+    /// Always this one.
+    Pinned(Endpoint),
+    /// A random one, and another after this time or when the stream fails.
+    Moving(Duration),
+}
+
+/// Watches keys over gRPC from revision `next` (`None` for now) until the last revision of the run.
+pub(super) async fn until_end(
+    shared: Arc<Shared>,
+    dice: Dice,
+    (key, options): (String, WatchOptions),
+    next: Option<i64>,
+    placement: Placement,
+) -> WatchLog {
+    let mut watcher =
+        Watcher { seen: Some(Arc::default()), ..Watcher::new(shared, dice, Way::Grpc, key, next) };
+    watcher.log.options = options;
+    match placement {
+        Placement::Pinned(endpoint) => watcher.only = Some(endpoint),
+        Placement::Moving(stay) => watcher.stay = Some(stay),
+    }
+    watcher.work(None).await
 }
 
 /// Watches this and that for a while, for as long as the clients work.
@@ -149,8 +177,8 @@ fn choose_start(dice: &mut Dice, newest: i64) -> Option<i64> {
 
 impl Watcher {
     fn new(shared: Arc<Shared>, dice: Dice, way: Way, prefix: String, next: Option<i64>) -> Self {
-        let log = WatchLog { watcher: shared.new_number(), way, prefix, notes: Vec::new() };
-        Self { shared, dice, log, next, told_something: false, seen: None, end: None, only: None }
+        let log = WatchLog::new(shared.new_number(), way, prefix, Vec::new());
+        Self { shared, dice, log, next, told_something: false, seen: None, end: None, only: None, stay: None }
     }
 
     /// True if it lasts until the last revision of the run.
@@ -171,7 +199,8 @@ impl Watcher {
             let (prefix, resumes) = (self.log.prefix.clone(), self.told_something);
             // Nobody else may see all keys.
             let (user, dialer) = (self.shared.user(User::Root), self.shared.dialer.clone());
-            let wish = Wish { prefix, from_revision, resumes, user, dialer };
+            let (options, exemptions) = (self.log.options.clone(), self.shared.external.unwrap_or_default());
+            let wish = Wish { prefix, from_revision, resumes, user, dialer, options, exemptions };
             match stream::open(self.log.way, &endpoint, &wish, self.shared.limit).await {
                 Ok(stream) => match self.follow(stream).await {
                     Left::Done => break,
@@ -229,7 +258,7 @@ impl Watcher {
             (None, true) => (SILENCE, self.dice.millis(8_000, 60_000)),
             (None, false) => (SILENCE, self.dice.millis(100, 9_000)),
         };
-        let moves = heard + stay;
+        let moves = heard + self.stay.unwrap_or(stay);
         // At once, while a node that lags has not yet reached the watcher's start.
         stream.ask_progress();
         loop {

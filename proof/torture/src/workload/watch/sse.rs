@@ -1,4 +1,8 @@
 //! Server-sent events: messages out of bytes that arrive in pieces.
+//!
+//! This parser is deliberately independent of the one in `kvorum-client`: the checkers must see what the
+//! server sent, not what the client library makes of it. It also keeps the `id` field, which the client
+//! ignores and the torture checks against the revision.
 
 /// The largest message that is kept: one revision has at most a few hundred small events.
 const LARGEST: usize = 16 << 20;

@@ -17,10 +17,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use tonic::metadata::MetadataValue;
 
 use super::sse::{Message, Parser};
-use crate::history::{Event, Way};
+use crate::history::{Event, WatchOptions, Way};
 use crate::workload::Endpoint;
+use crate::workload::external::Exemptions;
 use crate::workload::users::{Badge, User};
 use crate::workload::{judge, over_grpc, over_http};
 
@@ -28,7 +30,7 @@ use crate::workload::{judge, over_grpc, over_http};
 const LARGEST: usize = 256 << 20;
 
 /// The options of a watch.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(in crate::workload) struct Wish {
     /// The prefix of the keys; empty is every key.
     pub(in crate::workload) prefix: String,
@@ -40,6 +42,10 @@ pub(in crate::workload) struct Wish {
     pub(in crate::workload) user: Option<User>,
     /// The way to the node.
     pub(in crate::workload) dialer: Dialer,
+    /// The options that only gRPC has.
+    pub(in crate::workload) options: WatchOptions,
+    /// The checks from which the server is exempt.
+    pub(in crate::workload) exemptions: Exemptions,
 }
 
 /// A message of a watch.
@@ -57,8 +63,49 @@ pub(super) enum Told {
 
 /// An open watch.
 pub(super) enum Stream {
-    Http { body: Incoming, parser: Parser, ready: Vec<Told> },
-    Grpc { told: Box<Streaming<pb::WatchResponse>>, asked: mpsc::Sender<pb::WatchRequest>, id: i64 },
+    Http {
+        body: Incoming,
+        parser: Parser,
+        ready: Vec<Told>,
+    },
+    Grpc {
+        told: Box<Streaming<pb::WatchResponse>>,
+        asked: mpsc::Sender<pb::WatchRequest>,
+        id: i64,
+        decoder: Decoder,
+    },
+}
+
+/// Turns gRPC responses into messages, joining fragments as etcd's clients do.
+///
+/// A fragment is not a resume point, so its events are dropped with the stream if the rest never arrives.
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    exemptions: Exemptions,
+    fragments: Vec<mvccpb::Event>,
+}
+
+impl Decoder {
+    /// Returns the message that `response` completes, or `None` if more fragments follow.
+    fn decode(&mut self, mut response: pb::WatchResponse) -> Option<Told> {
+        if !response.events.is_empty() {
+            self.fragments.append(&mut response.events);
+            if response.fragment {
+                return None;
+            }
+            response.events = std::mem::take(&mut self.fragments);
+        }
+        let mut told = of_grpc(&response);
+        // etcd stamps a backlog response with the store's revision, even if more of the backlog follows.
+        // Only these responses are ahead of their last event.
+        if self.exemptions.exempt_backlog
+            && let Told::Events(revision, events) = &mut told
+            && let Some(last) = events.last()
+        {
+            *revision = last.mod_revision.min(*revision);
+        }
+        Some(told)
+    }
 }
 
 /// Opens a watch at a node.
@@ -105,12 +152,17 @@ async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<
     let ended = |reason: String| Told::Ended(reason);
     let channel = over_grpc::channel(&endpoint.grpc, &wish.dialer);
     let channel = channel.map_err(|error| ended(error.to_string()))?;
-    let (key, range_end) = over_grpc::range_of(&wish.prefix);
+    let (key, range_end) = match &wish.options.range_end {
+        Some(end) => (wish.prefix.clone().into(), end.clone().into()),
+        None => over_grpc::range_of(&wish.prefix),
+    };
     let create = pb::WatchCreateRequest {
         key,
         range_end,
         start_revision: wish.from_revision,
-        progress_notify: true,
+        progress_notify: !wish.exemptions.no_progress,
+        prev_kv: wish.options.prev_kv,
+        fragment: wish.options.fragment,
         ..Default::default()
     };
     let (asked, requests) = mpsc::channel(4);
@@ -118,10 +170,15 @@ async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<
     asked.try_send(create).map_err(|error| ended(error.to_string()))?;
     let badge = Badge::of(wish.user.map(User::authorization).as_deref());
     let mut client = WatchClient::with_interceptor(channel, badge).max_decoding_message_size(LARGEST);
-    let opened = timeout(limit, client.watch(ReceiverStream::new(requests))).await;
+    let mut request = tonic::Request::new(ReceiverStream::new(requests));
+    if wish.options.require_leader {
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    }
+    let opened = timeout(limit, client.watch(request)).await;
     let opened = opened.map_err(|_| ended(format!("no answer within {limit:?}")))?;
     let told = opened.map_err(|status| ended(judge::words(&status)))?;
-    Ok(Stream::Grpc { told: Box::new(told.into_inner()), asked, id: 0 })
+    let decoder = Decoder { exemptions: wish.exemptions, fragments: Vec::new() };
+    Ok(Stream::Grpc { told: Box::new(told.into_inner()), asked, id: 0, decoder })
 }
 
 impl Stream {
@@ -132,13 +189,14 @@ impl Stream {
     pub(super) async fn next(&mut self) -> Told {
         loop {
             match self {
-                Self::Grpc { told, id, .. } => {
+                Self::Grpc { told, id, decoder, .. } => {
                     return match told.message().await {
                         Ok(Some(message)) => {
                             if message.created {
                                 *id = message.watch_id;
                             }
-                            of_grpc(&message)
+                            let Some(told) = decoder.decode(message) else { continue };
+                            told
                         }
                         Ok(None) => Told::Ended("the stream ended".to_owned()),
                         Err(status) => Told::Ended(judge::words(&status)),
@@ -165,7 +223,9 @@ impl Stream {
 
     /// Asks how far it is, where that can be asked.
     pub(super) fn ask_progress(&self) {
-        if let Self::Grpc { asked, .. } = self {
+        if let Self::Grpc { asked, decoder, .. } = self
+            && !decoder.exemptions.no_progress
+        {
             let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
             // A request for which there is no room is made the next time.
             let _ = asked.try_send(pb::WatchRequest { request_union: Some(request) });
@@ -209,7 +269,11 @@ fn event_of_grpc(event: &mvccpb::Event) -> Option<Event> {
         mvccpb::event::EventType::Delete => None,
     };
     let key = String::from_utf8(found.key.to_vec()).ok()?;
-    Some(Event { key, mod_revision: found.mod_revision, record })
+    let previous = match &event.prev_kv {
+        Some(previous) => Some(Box::new(over_grpc::record(previous)?)),
+        None => None,
+    };
+    Some(Event { key, mod_revision: found.mod_revision, record, previous })
 }
 
 fn of_http(message: &Message) -> Told {
@@ -237,7 +301,7 @@ fn changes(data: &Value, revision: i64) -> Option<Vec<Event>> {
             "delete" => None,
             _ => return None,
         };
-        (mod_revision == revision).then_some(Event { key, mod_revision, record })
+        (mod_revision == revision).then_some(Event { key, mod_revision, record, previous: None })
     });
     let events: Vec<_> = events.collect::<Option<_>>()?;
     if events.is_empty() { None } else { Some(events) }
@@ -258,7 +322,7 @@ mod tests {
     }
 
     fn wish(from_revision: i64, resumes: bool) -> Wish {
-        Wish { prefix: "reg/".to_owned(), from_revision, resumes, user: None, dialer: Dialer::default() }
+        Wish { prefix: "reg/".to_owned(), from_revision, resumes, ..Wish::default() }
     }
 
     #[tokio::test]
@@ -321,10 +385,43 @@ mod tests {
         let kv = mvccpb::KeyValue { key: "k".into(), mod_revision: 7, ..Default::default() };
         let delete =
             mvccpb::Event { r#type: mvccpb::event::EventType::Delete.into(), kv: Some(kv), prev_kv: None };
-        let event = Event { key: "k".to_owned(), mod_revision: 7, record: None };
+        let event = Event { key: "k".to_owned(), mod_revision: 7, record: None, previous: None };
         let events = pb::WatchResponse { events: vec![delete], ..Default::default() };
         assert_eq!(of(events), Told::Events(7, vec![event]));
         assert_eq!(over_grpc::range_of("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
         assert_eq!(over_grpc::range_of(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
+    }
+
+    /// Decodes a response with one deletion; returns the resume point and the number of events.
+    fn decode(
+        decoder: &mut Decoder,
+        revision: i64,
+        mod_revision: i64,
+        fragment: bool,
+    ) -> Option<(i64, usize)> {
+        let kv = Some(mvccpb::KeyValue { key: "k".into(), mod_revision, ..Default::default() });
+        let events =
+            vec![mvccpb::Event { r#type: mvccpb::event::EventType::Delete.into(), kv, prev_kv: None }];
+        let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+        let told = decoder.decode(pb::WatchResponse { header, events, fragment, ..Default::default() })?;
+        let Told::Events(revision, events) = told else { panic!("no events: {told:?}") };
+        Some((revision, events.len()))
+    }
+
+    #[test]
+    fn fragments_form_one_message_with_one_resume_point() {
+        let mut decoder = Decoder::default();
+        assert_eq!(decode(&mut decoder, 6, 6, true), None);
+        assert_eq!(decode(&mut decoder, 6, 6, false), Some((6, 2)));
+        assert_eq!(decode(&mut decoder, 7, 7, false), Some((7, 1)));
+    }
+
+    #[test]
+    fn backlog_exemption_lowers_only_a_header_that_is_ahead_of_its_events() {
+        assert_eq!(decode(&mut Decoder::default(), 9, 3, false), Some((9, 1)));
+        let mut exempt = Decoder::default();
+        exempt.exemptions.exempt_backlog = true;
+        assert_eq!(decode(&mut exempt, 9, 3, false), Some((3, 1)));
+        assert_eq!(decode(&mut exempt, 2, 3, false), Some((2, 1)));
     }
 }
