@@ -46,7 +46,8 @@ pub use limit::{CallKind, EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST
 use named::{HOUR_MS, Named, named};
 pub use network::{NetworkConfig, ServingConfig};
 pub use options::{
-    ByteSize, ConsoleMode, JoinAs, LogFormat, Options, PeerEncoding, Secret, ServeArgs, TlsVersion,
+    ByteSize, ConsoleMode, Days, JoinAs, LogFormat, Millis, Options, PeerEncoding, Seconds, Secret,
+    ServeArgs, TlsVersion, Years,
 };
 pub use raft::RaftConfig;
 pub use security::SecurityConfig;

@@ -38,7 +38,7 @@ impl KeptHistory {
         };
         let (kept, bound) = match mode.unwrap_or_default() {
             CompactionMode::Periodic => (
-                duration(given).map(|time| Self { time, ..Self::NONE }),
+                kvorum_units::duration(given, HOUR).ok().map(|time| Self { time, ..Self::NONE }),
                 "must be a time such as 8h or 30m, a number of hours, or 0 for no compaction",
             ),
             CompactionMode::Revision => (
@@ -93,27 +93,4 @@ impl<'de> Deserialize<'de> for CompactionRetention {
 
 fn number(text: &str) -> Option<i64> {
     text.parse::<i64>().ok().filter(|number| *number >= 0)
-}
-
-/// A number of hours, or numbers with their units: `8`, `8h`, `1h30m`, `1.5h`.
-fn duration(text: &str) -> Option<Duration> {
-    if let Some(hours) = number(text) {
-        return HOUR.checked_mul(u32::try_from(hours).ok()?);
-    }
-    let is_of_number = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut sum, mut rest) = (Duration::ZERO, text);
-    while !rest.is_empty() {
-        let (amount, behind) = rest.split_at(rest.find(|c: char| !is_of_number(c))?);
-        let (unit, behind) = behind.split_at(behind.find(is_of_number).unwrap_or(behind.len()));
-        let seconds = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            _ => return None,
-        };
-        let part = Duration::try_from_secs_f64(amount.parse::<f64>().ok()? * seconds).ok()?;
-        (sum, rest) = (sum.checked_add(part)?, behind);
-    }
-    (!text.is_empty()).then_some(sum)
 }

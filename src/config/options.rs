@@ -129,7 +129,7 @@ options! {
 
     /// Time to finish running requests and hand over leadership when stopped (default 8000)
     #[arg(env = "KVORUM_SHUTDOWN_TIMEOUT_MS", value_name = "MS", help_heading = NODE)]
-    shutdown_timeout_ms: u64 = Some(8_000);
+    shutdown_timeout_ms: Millis = Some(Millis(8_000));
 
     /// Certificate that clients are shown (PEM), followed by those of its authorities; switches TLS on
     #[arg(env = "KVORUM_CERT_FILE", value_name = "FILE", help_heading = TLS)]
@@ -201,7 +201,7 @@ options! {
 
     /// Years for which certificates are valid that the node makes itself (default 1)
     #[arg(env = "KVORUM_SELF_SIGNED_CERT_VALIDITY", value_name = "YEARS", help_heading = TLS)]
-    self_signed_cert_validity: u64 = Some(1);
+    self_signed_cert_validity: Years = Some(Years(1));
 
     /// Serves clients without TLS as well, until all of them speak it (default false)
     #[arg(env = "KVORUM_ALLOW_PLAINTEXT", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = TLS)]
@@ -225,7 +225,7 @@ options! {
 
     /// Time beyond which a read or a write is slow, and gets a warning with its keys (default 100)
     #[arg(env = "KVORUM_SLOW_REQUEST_MS", value_name = "MS", help_heading = LOGGING)]
-    slow_request_ms: u64 = Some(100);
+    slow_request_ms: Millis = Some(Millis(100));
 
     /// Adds the times of calls to the metrics on etcd's port, as etcd's --metrics=extensive does (default false)
     #[arg(env = "KVORUM_EXTENSIVE_METRICS", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = LOGGING)]
@@ -277,7 +277,7 @@ options! {
 
     /// Time after which a request is answered with a time-out (default 5000)
     #[arg(env = "KVORUM_REQUEST_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
-    request_timeout_ms: u64 = Some(5_000);
+    request_timeout_ms: Millis = Some(Millis(5_000));
 
     /// Tokens of logins: simple, or jwt,priv-key=FILE,pub-key=FILE,sign-method=RS256,ttl=5m as etcd has it (default simple)
     #[arg(env = "KVORUM_AUTH_TOKEN", value_name = "KIND", help_heading = LIMITS)]
@@ -285,7 +285,7 @@ options! {
 
     /// Seconds for which the token of a login is valid that nobody uses (default 300)
     #[arg(env = "KVORUM_AUTH_TOKEN_TTL", value_name = "S", help_heading = LIMITS)]
-    auth_token_ttl: u64 = Some(300);
+    auth_token_ttl: Seconds = Some(Seconds(300));
 
     /// Cost of a password's hash; each step doubles the time that a login takes (default 10)
     #[arg(env = "KVORUM_BCRYPT_COST", value_name = "N", help_heading = LIMITS)]
@@ -293,23 +293,23 @@ options! {
 
     /// How long the outcome of a write with an idempotency key is remembered (default 600000)
     #[arg(env = "KVORUM_IDEMPOTENCY_TTL_MS", value_name = "MS", help_heading = LIMITS)]
-    idempotency_ttl_ms: u64 = Some(600_000);
+    idempotency_ttl_ms: Millis = Some(Millis(600_000));
 
     /// How long adding a learner waits for it to catch up (default 60000)
     #[arg(env = "KVORUM_LEARNER_CATCH_UP_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
-    learner_catch_up_timeout_ms: u64 = Some(60_000);
+    learner_catch_up_timeout_ms: Millis = Some(Millis(60_000));
 
     /// Time between two heartbeats of the leader (default 100)
     #[arg(env = "KVORUM_HEARTBEAT_INTERVAL_MS", value_name = "MS", help_heading = RAFT)]
-    heartbeat_interval_ms: u64 = Some(100);
+    heartbeat_interval_ms: Millis = Some(Millis(100));
 
     /// Shortest silence of the leader after which a node stands for election (default 400)
     #[arg(env = "KVORUM_ELECTION_TIMEOUT_MIN_MS", value_name = "MS", help_heading = RAFT)]
-    election_timeout_min_ms: u64 = Some(400);
+    election_timeout_min_ms: Millis = Some(Millis(400));
 
     /// Longest such silence; each node picks one in between (default 600)
     #[arg(env = "KVORUM_ELECTION_TIMEOUT_MAX_MS", value_name = "MS", help_heading = RAFT)]
-    election_timeout_max_ms: u64 = Some(600);
+    election_timeout_max_ms: Millis = Some(Millis(600));
 
     /// Applied log entries after which a node builds its next snapshot (default 100000)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_ENTRIES", value_name = "N", help_heading = RAFT)]
@@ -361,11 +361,11 @@ options! {
 
     /// Time between two comparisons of this node's data with the others', by which a damaged node finds itself and has its data sent anew; 0 is none (default 30000)
     #[arg(env = "KVORUM_COMPARE_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
-    compare_interval_ms: u64 = Some(30_000);
+    compare_interval_ms: Millis = Some(Millis(30_000));
 
     /// Seconds between two readings of all the state's files, by which damage is found while others have good copies; 0 is none (default 86400)
     #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
-    scrub_interval_seconds: u64 = Some(86_400);
+    scrub_interval_seconds: Seconds = Some(Seconds(86_400));
 
     /// Threads that serve HTTP, and as many again for etcd's port; 0 is one for each core but one (default 0)
     #[arg(env = "KVORUM_HTTP_WORKERS", value_name = "N", help_heading = RESOURCES)]
@@ -381,11 +381,11 @@ options! {
 
     /// Seconds between two additions to the archive, which is what is lost with the cluster (default 5)
     #[arg(env = "KVORUM_BACKUP_INTERVAL_SECONDS", value_name = "S", help_heading = BACKUPS)]
-    backup_interval_seconds: u64 = Some(5);
+    backup_interval_seconds: Seconds = Some(Seconds(5));
 
     /// Days within which every moment can be restored from the archive (default 14)
     #[arg(env = "KVORUM_BACKUP_KEEP_DAYS", value_name = "DAYS", help_heading = BACKUPS)]
-    backup_keep_days: u64 = Some(14);
+    backup_keep_days: Days = Some(Days(14));
 
     /// File with the key with which the archive is sealed, 64 hexadecimal digits; keep a copy of it outside of the cluster
     #[arg(env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE", help_heading = BACKUPS)]
@@ -488,15 +488,7 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let unit = UNITS.iter().find_map(|(name, factor)| Some((text.strip_suffix(name)?, *factor)));
-        let (digits, factor) = unit.unwrap_or((text, 1));
-        let digits = digits.trim();
-        // `parse` alone would take a sign.
-        if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(format!("{text:?} is not a number of bytes; write 4096, 64KiB, 64MiB or 1GiB"));
-        }
-        let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is more bytes than can be counted"))
+        kvorum_units::size(text).map(Self)
     }
 }
 
@@ -524,31 +516,63 @@ impl Serialize for ByteSize {
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct NumberOrText;
+        deserializer.deserialize_any(NumberOrText("a number of bytes such as 4096 or \"64MiB\"", Self))
+    }
+}
 
-        impl Visitor<'_> for NumberOrText {
-            type Value = ByteSize;
+/// Declares the types of the options that hold a duration as a whole number of one unit.
+macro_rules! durations {
+    ($($name:ident: $unit:literal, $parse:path;)+) => {$(
+        #[doc = concat!("A duration in whole ", $unit, ", written as a bare number or with units.")]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, derive_more::Into)]
+        #[serde(transparent)]
+        pub struct $name(pub u64);
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number of bytes such as 4096 or \"64MiB\"")
-            }
+        impl FromStr for $name {
+            type Err = String;
 
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<ByteSize, E> {
-                u64::try_from(number)
-                    .map(ByteSize)
-                    .map_err(|_| E::invalid_value(de::Unexpected::Signed(number), &self))
-            }
-
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<ByteSize, E> {
-                Ok(ByteSize(number))
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<ByteSize, E> {
-                text.parse().map_err(E::custom)
+            fn from_str(text: &str) -> Result<Self, Self::Err> {
+                $parse(text).map(Self)
             }
         }
 
-        deserializer.deserialize_any(NumberOrText)
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let expected = concat!("a number of ", $unit, ", or a duration with units in quotes");
+                deserializer.deserialize_any(NumberOrText(expected, Self))
+            }
+        }
+    )+};
+}
+
+durations! {
+    Millis: "milliseconds", kvorum_units::millis;
+    Seconds: "seconds", kvorum_units::seconds;
+    Days: "days", kvorum_units::days;
+    Years: "years", kvorum_units::years;
+}
+
+/// Deserializes a `T` from an integer or from a string with units. Holds the description of what is
+/// expected, and the constructor for an integer.
+struct NumberOrText<T>(&'static str, fn(u64) -> T);
+
+impl<T: FromStr<Err = String>> Visitor<'_> for NumberOrText<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
+        u64::try_from(number).map(self.1).map_err(|_| E::invalid_value(de::Unexpected::Signed(number), &self))
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
+        Ok(self.1(number))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        text.parse().map_err(E::custom)
     }
 }
 
@@ -564,6 +588,7 @@ mod tests {
             ("1KiB", 1024),
             ("64 MiB", 64 << 20),
             ("2GiB", 2 << 30),
+            ("1TiB", 1 << 40),
             ("18446744073709551615", u64::MAX),
         ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");

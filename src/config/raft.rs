@@ -36,14 +36,14 @@ pub struct RaftConfig {
 impl RaftConfig {
     pub(super) fn from_options(options: &Options, cores: usize) -> Result<Self, ConfigError> {
         let heartbeat = named!(options.heartbeat_interval_ms).within(10..=60_000)?;
-        let min = named!(options.election_timeout_min_ms).required()?;
+        let min = named!(options.election_timeout_min_ms).required()?.0;
         // With less, one late heartbeat already starts an election.
         if min < 2 * heartbeat {
             let bound = format!("must be at least twice heartbeat_interval_ms ({heartbeat})");
             return Err(ConfigError::value("election_timeout_min_ms", min, bound));
         }
         // A spread of nothing would let all nodes stand at the same moment.
-        if let Some(max) = options.election_timeout_max_ms.filter(|max| *max <= min) {
+        if let Some(max) = options.election_timeout_max_ms.map(u64::from).filter(|max| *max <= min) {
             let bound = format!("must be more than election_timeout_min_ms ({min})");
             return Err(ConfigError::value("election_timeout_max_ms", max, bound));
         }

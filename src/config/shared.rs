@@ -48,8 +48,7 @@ fn retention(kept: Option<KeptHistory>) -> String {
 
 /// Formats a duration in the largest unit that divides it.
 fn duration(time: Duration) -> String {
-    // A fraction such as 1.1h is parsed as a float, and may be off by nanoseconds.
-    let millis = (time.as_micros() + 500) / 1_000;
+    let millis = time.as_millis();
     let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let (unit, factor) =
         units.into_iter().find(|(_, factor)| millis.is_multiple_of(*factor)).unwrap_or(("ms", 1));

@@ -130,6 +130,19 @@ fn help_and_manual_name_every_default() {
 }
 
 #[test]
+fn durations_take_a_bare_number_or_units_in_flags_and_in_the_file() {
+    let expected = load(&["--request-timeout-ms", "90000", "--auth-token-ttl", "5400"]).expect("valid");
+    let flags = load(&["--request-timeout-ms", "1m30s", "--auth-token-ttl", "1.5h"]).expect("valid");
+    let (_dir, path) = file("request_timeout_ms = \"1m30s\"\nauth_token_ttl = 5400\n");
+    assert_eq!(expected.limits.request_timeout, Duration::from_secs(90));
+    assert_eq!(flags, expected);
+    assert_eq!(load(&["--config", &path]).expect("valid"), expected);
+
+    let (_dir, path) = file("auth_token_ttl = \"1.5s\"\n");
+    assert!(refusal(&["--config", &path]).contains("not a whole number of seconds"));
+}
+
+#[test]
 fn defaults_make_a_whole_configuration() {
     let config = load(&[]).expect("the defaults are valid");
     assert_eq!(config, Config::with_defaults(1, "/data"));
@@ -464,6 +477,7 @@ fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
         ("1h30m", time(5_400)),
         ("1.5h", time(5_400)),
         ("2000ms", time(2)),
+        ("2d", time(172_800)),
         ("0", None),
         ("0s", None),
     ] {
@@ -483,7 +497,7 @@ fn history_is_kept_as_etcds_options_say_and_mildly_without_them() {
 
 #[test]
 fn retention_that_says_nothing_in_its_mode_is_refused() {
-    for retention in ["", "h", "-8", "-8h", "8d", "8h5", "1.2.3h", "99999999999999999999h"] {
+    for retention in ["", "h", "-8", "-8h", "8h5", "1.2.3h", "99999999999999999999h"] {
         let message = refusal(&[&format!("--auto-compaction-retention={retention}")]);
         let expected = format!("auto_compaction_retention is {retention:?}: must be a time such as 8h");
         assert!(message.starts_with(&expected), "{message}");

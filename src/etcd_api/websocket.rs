@@ -8,8 +8,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, stream};
+use bytes::Bytes;
+use futures_util::{SinkExt as _, StreamExt as _, stream};
 use http_body_util::{BodyDataStream, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::upgrade::OnUpgrade;
@@ -17,13 +17,15 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use kvorum_etcd_proto::method_at;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
+use tokio_util::io::InspectReader;
 use tonic::body::Body;
-use tungstenite::handshake::derive_accept_key;
-use tungstenite::protocol::{Role, WebSocketConfig};
-use tungstenite::{Error, Message, Utf8Bytes, WebSocket};
 
 use super::envelope::Envelope;
 use super::{EtcdApi, MAX_STREAMED_BYTES};
@@ -100,51 +102,37 @@ impl Upgrade {
 async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
     // The connection may have broken off before.
     let Ok(stream) = upgrade.await else { return };
-    let (mut reading, mut writing) = tokio::io::split(TokioIo::new(stream));
+    let standing = Envelope::of(call.extensions()).standing.clone();
+    // The call sees only complete messages, so an unauthenticated client's bytes are counted on arrival.
+    let stream = InspectReader::new(TokioIo::new(stream), |bytes: &[u8]| {
+        if let Some(pass) = standing.as_ref().and_then(Standing::pass) {
+            pass.grow(bytes.len());
+        }
+    });
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         // Each message is sent at once.
         .write_buffer_size(0)
         .max_message_size(Some(2 * MAX_STREAMED_BYTES))
         .max_frame_size(Some(2 * MAX_STREAMED_BYTES));
-    let mut socket = WebSocket::from_raw_socket(Buffers::default(), Role::Server, Some(config));
+    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
 
     let (taken, body) = mpsc::channel(REQUESTS_AHEAD);
     let call = call.map(|()| StreamBody::new(ReceiverStream::new(body)));
-    let standing = Envelope::of(call.extensions()).standing.clone();
     let answer = stream::once(api.json(call));
     let mut lines = pin!(answer.flat_map(|Ok(answer)| BodyDataStream::new(answer.into_body())));
 
-    let (mut request, mut is_sent) = (None, true);
-    let mut arrived = BytesMut::new();
+    // Every write is awaited before the next read, so a client that does not read cannot fill the write
+    // buffer with responses or pongs.
+    let mut request = None;
     loop {
-        while request.is_none() {
-            match socket.read() {
-                Ok(Message::Text(text)) => request = Some(Bytes::from(text)),
-                Ok(Message::Binary(bytes)) => request = Some(bytes),
-                // Answers to these are written by themselves.
-                Ok(Message::Ping(_) | Message::Pong(_) | Message::Close(_) | Message::Frame(_)) => {}
-                Err(Error::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(_) => return finish(&mut writing, &mut socket).await,
-            }
-        }
-        arrived.reserve(READ_BYTES);
-        is_sent &= socket.get_ref().leaving.is_empty();
         tokio::select! {
-            // Only once all is sent: each sign of life that the client asks for is an answer too.
-            read = reading.read_buf(&mut arrived), if request.is_none() && is_sent => match read {
-                Ok(0) | Err(_) => return,
-                Ok(bytes) => {
-                    // The call sees a message only once it is whole.
-                    if let Some(pass) = standing.as_ref().and_then(Standing::pass) {
-                        pass.grow(bytes);
-                    }
-                    socket.get_mut().arrived.unsplit(arrived.split());
-                }
-            },
-            sent = send(&mut writing, &mut socket), if !is_sent => match sent {
-                Ok(()) => is_sent = true,
-                Err(_) => return,
+            message = socket.next(), if request.is_none() => match message {
+                Some(Ok(Message::Text(text))) => request = Some(Bytes::from(text)),
+                Some(Ok(Message::Binary(bytes))) => request = Some(bytes),
+                // The library has queued the reply to a control frame.
+                Some(Ok(_)) => if socket.flush().await.is_err() { break },
+                Some(Err(_)) | None => break,
             },
             place = taken.reserve(), if request.is_some() => {
                 // A call that takes no more requests may still have responses.
@@ -152,58 +140,19 @@ async fn serve(Asked { call, upgrade }: Asked, api: EtcdApi) {
                     place.send(Ok::<_, io::Error>(Frame::data(request)));
                 }
             }
-            line = lines.next(), if is_sent => {
-                let Some(Ok(line)) = line else {
-                    let _ = socket.close(None);
-                    return finish(&mut writing, &mut socket).await;
-                };
+            line = lines.next() => {
+                let Some(Ok(line)) = line else { break };
                 let line = line.strip_suffix(b"\n").map_or_else(|| line.clone(), |text| line.slice_ref(text));
-                // Writing into memory can't fail, and JSON is text.
-                let _ = Utf8Bytes::try_from(line).map(|line| socket.send(Message::Text(line)));
+                let Ok(line) = Utf8Bytes::try_from(line) else { break };
+                if socket.send(Message::Text(line)).await.is_err() {
+                    break;
+                }
             }
         }
     }
-}
-
-/// Sends what is left to be said. The client may be gone.
-async fn finish(writing: &mut (impl AsyncWrite + Unpin), socket: &mut WebSocket<Buffers>) {
-    let _ = socket.flush();
-    let _ = send(writing, socket).await;
-    let _ = writing.shutdown().await;
-}
-
-/// Sends what the protocol has written. May be dropped and called again until it has ended.
-async fn send(writing: &mut (impl AsyncWrite + Unpin), socket: &mut WebSocket<Buffers>) -> io::Result<()> {
-    writing.write_all_buf(&mut socket.get_mut().leaving).await?;
-    writing.flush().await
-}
-
-/// The bytes that the protocol has to read and has written, so that it never waits itself.
-#[derive(Default)]
-struct Buffers {
-    arrived: BytesMut,
-    leaving: BytesMut,
-}
-
-impl io::Read for Buffers {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.arrived.is_empty() {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
-        let part = self.arrived.split_to(self.arrived.len().min(buffer.len()));
-        io::Read::read(&mut &*part, buffer)
-    }
-}
-
-impl io::Write for Buffers {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.leaving.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    // Errors mean that the client has already disconnected.
+    let _ = socket.close(None).await;
+    let _ = socket.get_mut().shutdown().await;
 }
 
 /// Tells whether `Upgrade` names `protocol`.

@@ -1,5 +1,7 @@
 //! All flags that etcd has had from 3.4 to 3.7, and what becomes of each here.
 
+use kvorum_units::go_duration_nanos;
+
 use super::refusal::Refusal;
 use super::urls::{Url, parse_urls};
 
@@ -208,7 +210,7 @@ impl Flag {
             Kind::Switch => return switch(value).map(|on| on.to_string()).ok_or_else(fault),
             Kind::Number => value.parse::<u64>().is_ok(),
             Kind::Signed => value.parse::<i64>().is_ok(),
-            Kind::Time => nanoseconds(value).is_some(),
+            Kind::Time => go_duration_nanos(value).is_some(),
             Kind::Urls => {
                 let urls = parse_urls(value).map_err(|refusal: Refusal| refusal.message)?;
                 return Ok(urls.iter().map(Url::text).collect::<Vec<_>>().join(","));
@@ -241,33 +243,4 @@ fn gates(value: &str) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// A time as Go's programs write it: numbers with their units, such as `1h30m` or `1.5s`, or 0.
-pub(super) fn nanoseconds(text: &str) -> Option<i128> {
-    let (sign, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (-1, rest),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
-    };
-    if rest == "0" {
-        return Some(0);
-    }
-    let is_of_number = |c: char| c.is_ascii_digit() || c == '.';
-    let mut sum = None;
-    while !rest.is_empty() {
-        let (amount, behind) = rest.split_at(rest.find(|c: char| !is_of_number(c))?);
-        let (unit, behind) = behind.split_at(behind.find(is_of_number).unwrap_or(behind.len()));
-        let factor = match unit {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3_600e9,
-            _ => return None,
-        };
-        sum = Some(sum.unwrap_or(0) + (amount.parse::<f64>().ok()? * factor) as i128);
-        rest = behind;
-    }
-    sum.map(|sum: i128| sign * sum)
 }

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Parser;
+use kvorum_units::go_duration_nanos;
 
-use super::flags::nanoseconds;
 use super::refusal::Refusal;
 use super::urls::Url;
 
@@ -54,7 +54,7 @@ fn place(text: &str) -> Result<String, &'static str> {
 }
 
 fn time(text: &str) -> Result<Duration, &'static str> {
-    let time = nanoseconds(text).and_then(|time| u64::try_from(time).ok());
+    let time = go_duration_nanos(text).and_then(|time| u64::try_from(time).ok());
     time.map(Duration::from_nanos).ok_or("write a time with its unit, such as 30s")
 }
 

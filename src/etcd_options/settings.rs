@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvorum_etcd_snapshot::Restored;
+use kvorum_units::go_duration_nanos;
 use sha2::{Digest as _, Sha256};
 
-use super::flags::nanoseconds;
 use super::urls::{Scheme, Url, parse_urls};
 use super::{Given, Refusal, restored};
 use crate::NodeId;
 use crate::command::{MemberCard, member_id};
 use crate::config::{
     ByteSize, CompactionMode, Config, ConfigError, EtcdNode, Founder, LEAST_QUOTA_BYTES, ListenAddr,
-    LogFormat, MOST_VALUE_BYTES, Options, Plan, ServeArgs, TlsVersion,
+    LogFormat, MOST_VALUE_BYTES, Millis, Options, Plan, Seconds, ServeArgs, TlsVersion, Years,
 };
 use crate::telemetry::Output;
 
@@ -76,7 +76,7 @@ impl Values<'_> {
 
     /// A time above zero, which stands for etcd's default.
     fn time(&self, name: &str) -> Option<Duration> {
-        let nanos = u64::try_from(nanoseconds(self.text(name)?)?).ok()?;
+        let nanos = u64::try_from(go_duration_nanos(self.text(name)?)?).ok()?;
         (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
@@ -153,6 +153,7 @@ pub(super) fn launch(given: &Given, own: &ServeArgs, mut notes: Vec<String>) -> 
         ..Options::default()
     };
     add_timing(&values, &mut options)?;
+    check_retention(&values)?;
     add_limits(&values, &mut options, &mut notes);
     add_client_tls(&values, &urls, &mut options, &mut notes)?;
     add_peer_tls(&values, &urls, &mut options, &mut notes)?;
@@ -403,10 +404,23 @@ fn add_timing(values: &Values<'_>, options: &mut Options) -> Result<(), Refusal>
             "--election-timeout[{election}ms] is too long, and should be set less than {MOST_ELECTION_MS}ms"
         )));
     }
-    options.heartbeat_interval_ms = Some(heartbeat);
+    options.heartbeat_interval_ms = Some(Millis(heartbeat));
     // As etcd does it, each election picks a time between these.
-    (options.election_timeout_min_ms, options.election_timeout_max_ms) = (Some(election), Some(2 * election));
+    (options.election_timeout_min_ms, options.election_timeout_max_ms) =
+        (Some(Millis(election)), Some(Millis(2 * election)));
     Ok(())
+}
+
+/// Rejects a retention that only Kvorum's duration syntax allows, such as `7d`, as etcd does.
+fn check_retention(values: &Values<'_>) -> Result<(), Refusal> {
+    match values.text("auto-compaction-retention") {
+        Some(text) if text.parse::<i64>().is_err() && go_duration_nanos(text).is_none() => {
+            Err(Refusal::failure(format!(
+                "--auto-compaction-retention={text} is neither a whole number nor a duration such as 1h30m"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String>) {
@@ -437,7 +451,7 @@ fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String
         options.auto_compaction_retention = Some(retention.to_owned().into());
     }
     options.auth_token = values.text("auth-token").map(str::to_owned);
-    options.auth_token_ttl = values.number("auth-token-ttl");
+    options.auth_token_ttl = values.number("auth-token-ttl").map(Seconds);
     if let Some(cost) = values.number("bcrypt-cost") {
         options.bcrypt_cost = u32::try_from(cost).ok().filter(|cost| (4..=31).contains(cost));
         if options.bcrypt_cost.is_none() {
@@ -567,7 +581,7 @@ fn add_tls_versions(
         notes.push("--cipher-suites has no effect: only suites that are safe are spoken at all".to_owned());
     }
     options.tls_min_version = least;
-    options.self_signed_cert_validity = values.number("self-signed-cert-validity");
+    options.self_signed_cert_validity = values.number("self-signed-cert-validity").map(Years);
     Ok(())
 }
 

@@ -337,6 +337,14 @@ fn of_all_members_of_a_list_one_begins_with_restored_data() {
 }
 
 #[test]
+fn retention_follows_go_duration_syntax() {
+    let kept = launch(&["--auto-compaction-retention=1h30m"]).config.storage.kept_history;
+    assert_eq!(kept.map(|kept| kept.time.as_secs()), Some(5_400));
+    let (code, message) = refusal(&Around::default(), &["--auto-compaction-retention=7d"]);
+    assert!(code == 1 && message.contains("=7d"), "{code}: {message}");
+}
+
+#[test]
 fn limits_sockets_and_options_of_our_own_reach_the_node() {
     let own = Options {
         id: Some(9),
@@ -406,16 +414,4 @@ fn the_manual_tells_of_every_flag() {
         .map(|flag| flag.name)
         .collect();
     assert_eq!(missing, Vec::<&str>::new());
-}
-
-#[test]
-fn times_are_those_of_gos_programs() {
-    let nanos = flags::nanoseconds;
-    let known = [("0", 0), ("5s", 5_000_000_000), ("1h0m0.5s", 3_600_500_000_000), ("-10ms", -10_000_000)];
-    for (text, expected) in known {
-        assert_eq!(nanos(text), Some(expected), "{text}");
-    }
-    for wrong in ["", "5", "s", "5 s", "5sec", "1.2.3s"] {
-        assert_eq!(nanos(wrong), None, "{wrong:?}");
-    }
 }

@@ -185,29 +185,18 @@ pub(crate) fn bytes(argument: OsString) -> Bytes {
     argument.into_encoded_bytes().into()
 }
 
-/// Reads a whole number and one of `units`, and multiplies them; `None` if there is no such number.
-pub(crate) fn quantity(text: &str, units: &[(&str, u64)], example: &str) -> Result<Option<u64>, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let known = units.iter().find(|(name, _)| *name == unit);
-    let (_, factor) = known.ok_or_else(|| format!("write a whole number and {example}"))?;
-    Ok(number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)))
-}
-
-/// Reads `500ms`, `10s`, `2m`, `1h`, or a number of seconds.
+/// Parses a duration from 1 ms to 24 hours. A bare number is in seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let milliseconds = [("ms", 1), ("s", 1_000), ("", 1_000), ("m", 60_000), ("h", 3_600_000)];
-    let duration = quantity(text, &milliseconds, "ms, s, m or h, such as 10s")?;
-    match duration {
+    match kvorum_units::duration(text, Duration::from_secs(1))? {
         // Longer than any command runs, and far from where adding to a clock overflows.
-        Some(duration) if (1..=86_400_000).contains(&duration) => Ok(Duration::from_millis(duration)),
+        duration if (1..=86_400_000).contains(&duration.as_millis()) => Ok(duration),
         _ => Err("write a time from 1ms to 24h, such as 10s".to_owned()),
     }
 }
 
 /// Reads a lease's time to live as whole seconds.
 pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
-    let seconds = [("s", 1), ("", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
-    let ttl = quantity(text, &seconds, "s, m, h or d, such as 30s")?.and_then(|ttl| i64::try_from(ttl).ok());
+    let ttl = Some(kvorum_units::seconds(text)?);
     ttl.filter(|ttl| *ttl > 0).ok_or_else(|| "write a time of at least 1s, such as 30s".to_owned())
 }
 
@@ -244,7 +233,7 @@ mod tests {
 
     #[test]
     fn times_to_live_are_whole_seconds() {
-        for (text, seconds) in [("30", 30), ("30s", 30), ("2m", 120), ("1h", 3_600), ("7d", 604_800)] {
+        for (text, seconds) in [("30", 30), ("30s", 30), ("1m30s", 90), ("1h30m", 5_400), ("7d", 604_800)] {
             assert_eq!(parse_ttl(text), Ok(seconds), "{text}");
         }
         for text in ["", "0", "500ms", "1.5s", "-1", "99999999999999999999s", "9999999999999999d"] {
@@ -285,10 +274,12 @@ mod tests {
 
     #[test]
     fn durations_carry_a_unit_or_mean_seconds() {
-        for (text, milliseconds) in [("500ms", 500), ("10s", 10_000), ("3", 3_000), ("2m", 120_000)] {
+        for (text, milliseconds) in
+            [("500ms", 500), ("10s", 10_000), ("3", 3_000), ("1m30s", 90_000), ("1.5s", 1_500)]
+        {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
-        for text in ["", "s", "0s", "-1s", "1.5s", "10 s", "9d", "25h", "99999999999999999999s"] {
+        for text in ["", "s", "0s", "-1s", "9d", "25h", "99999999999999999999s"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
     }

@@ -132,7 +132,7 @@ pub enum BackupAction {
         )]
         keep: Option<u32>,
         /// Keep those of the last N days
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, value_name = "N", value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=u32::MAX))]
         keep_days: Option<u32>,
         /// Tell what would be removed, and remove nothing
         #[arg(long)]

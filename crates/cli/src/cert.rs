@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
 use kvorum_certs::{Facts, Purpose, Role};
 use serde_json::{Value, json};
@@ -79,7 +78,7 @@ enum CertAction {
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
         /// Exit with 4 if one ends within so many days
-        #[arg(long, value_name = "DAYS")]
+        #[arg(long, value_name = "DAYS", value_parser = kvorum_units::days::<u32>)]
         ends_within: Option<u32>,
         #[command(flatten)]
         output: OutputArgs,
@@ -111,7 +110,7 @@ struct MakeArgs {
     #[arg(long, value_name = "DIR", default_value = DEFAULT_FOLDER)]
     out: PathBuf,
     /// How many days the certificates are valid
-    #[arg(long, value_name = "N", default_value_t = 365, value_parser = RangedU64ValueParser::<u32>::new().range(1..=3_650))]
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=3_650))]
     days: u32,
     /// Replace certificates and keys that are there; the authority stays
     #[arg(long)]

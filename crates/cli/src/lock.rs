@@ -107,7 +107,7 @@ pub struct ElectArgs {
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
-    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { parse_duration(text) }
+    kvorum_units::duration_with_unit(text).filter(Duration::is_zero).map_or_else(|| parse_duration(text), Ok)
 }
 
 pub(crate) async fn lock(args: LockArgs, io: &mut Io<'_>) -> Result<(), Failure> {

@@ -4,13 +4,11 @@
 //! and times are told apart by their form alone, whatever their size: after a restore, revisions may be
 //! larger than the seconds that have passed since 1970.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use time::{Date, Month, OffsetDateTime};
-
-/// The days after which the calendar repeats itself, and the years that they are.
-const CYCLE: (u64, u64) = (146_097, 400);
-const DAY_MS: u64 = 86_400_000;
+use jiff::Timestamp;
+use jiff::fmt::temporal::DateTimeParser;
+use jiff::tz::{Disambiguation, Offset};
 
 /// Numbers below this are no times: in seconds, it is a day in 2001. Somebody means a revision.
 const LEAST_SECONDS: u64 = 1_000_000_000;
@@ -52,7 +50,8 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
     let time = if text == "now" {
         Some(now_ms())
     } else if let Some(span) = text.strip_suffix("ago") {
-        span_ms(span).and_then(|span| now_ms().checked_sub(span))
+        kvorum_units::duration_with_unit(span.trim())
+            .and_then(|span| now_ms().checked_sub(span.as_millis().try_into().ok()?))
     } else {
         date_ms(text)
     };
@@ -77,8 +76,7 @@ pub fn parse_point(text: &str) -> Result<Moment, String> {
 
 /// A time for people, to the second: `2026-12-12 14:03:07 UTC`. It can be read by [`parse_moment`].
 pub fn written_time(ms: u64) -> String {
-    let [year, month, day, hour, minute, second] = fields(ms);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    format_utc(ms, "%F %T UTC")
 }
 
 /// A time that has passed, for people, in whole units: `6 min`.
@@ -97,96 +95,27 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Year, month, day, hour, minute and second.
-pub(crate) fn fields(ms: u64) -> [u64; 6] {
-    // The library's calendar ends with the year 9999, and a forged header may say anything.
-    let (cycle_days, cycle_years) = CYCLE;
-    let (cycles, rest_ms) = (ms / (cycle_days * DAY_MS), ms % (cycle_days * DAY_MS));
-    let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(rest_ms);
-    let rest = [time.month().into(), time.day(), time.hour(), time.minute(), time.second()];
-    let [month, day, hour, minute, second] = rest.map(u64::from);
-    [time.year() as u64 + cycles * cycle_years, month, day, hour, minute, second]
+/// Formats `ms`, in milliseconds of Unix time, by a `strftime` pattern in UTC. Times after the year 9999, which
+/// only a forged backup header contains, are clamped.
+pub(crate) fn format_utc(ms: u64, pattern: &str) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(Timestamp::MAX).strftime(pattern).to_string()
 }
 
-/// Splits `text` behind the characters at its front that are so.
-fn split_while(text: &str, is_so: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c: char| !is_so(c)).unwrap_or(text.len()))
-}
-
-/// Reads `10m`, `1h 30m` or `2 days` as milliseconds.
-fn span_ms(text: &str) -> Option<u64> {
-    let mut rest = text.trim();
-    let mut span: u64 = 0;
-    loop {
-        let (number, behind) = split_while(rest, |c| c.is_ascii_digit());
-        let (unit, behind) = split_while(behind.trim_start(), |c| c.is_ascii_alphabetic());
-        let unit = match unit {
-            "s" | "sec" | "second" | "seconds" => 1_000,
-            "m" | "min" | "minute" | "minutes" => 60_000,
-            "h" | "hour" | "hours" => 3_600_000,
-            "d" | "day" | "days" => DAY_MS,
-            "w" | "week" | "weeks" => 7 * DAY_MS,
-            _ => return None,
-        };
-        span = span.checked_add(number.parse::<u64>().ok()?.checked_mul(unit)?)?;
-        rest = behind.trim_start();
-        if rest.is_empty() {
-            return Some(span);
-        }
-    }
-}
-
-/// Reads a date, perhaps with a time and an offset.
+/// Parses an ISO 8601 date or timestamp into milliseconds of Unix time. It is in UTC unless it has an offset
+/// or a time zone such as `[Europe/Berlin]`.
 fn date_ms(text: &str) -> Option<u64> {
-    let (date, behind) = split_while(text, |c| c.is_ascii_digit() || c == '-');
-    let [year, month, day] = numbers(date, '-', [4, 2, 2])?;
-    let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
-    let midnight = u64::try_from(date.midnight().assume_utc().unix_timestamp()).ok()? * 1_000;
-    if behind.is_empty() {
-        return Some(midnight);
-    }
-    let (clock, zone) =
-        split_while(behind.strip_prefix(['T', ' '])?, |c| c.is_ascii_digit() || c == ':' || c == '.');
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let [hour, minute, second] =
-        numbers(clock, ':', [2, 2, 2]).or_else(|| numbers(clock, ':', [2, 2]).map(|[h, m]| [h, m, 0]))?;
-    if hour > 23 || minute > 59 || second > 59 {
-        return None;
-    }
-    let thousandths = format!("{:0<3}", fraction.get(..3).unwrap_or(fraction)).parse::<u64>().ok()?;
-    let time = midnight + ((hour * 60 + minute) * 60 + second) * 1_000 + thousandths;
-    time.checked_add_signed(-offset_ms(zone.trim())?)
-}
-
-/// Reads numbers of so many digits with `separator` between them.
-fn numbers<const N: usize>(text: &str, separator: char, digits: [usize; N]) -> Option<[u64; N]> {
-    let mut parts = text.split(separator);
-    let mut numbers = [0; N];
-    for (number, digits) in numbers.iter_mut().zip(digits) {
-        let part = parts.next().filter(|part| part.len() == digits)?;
-        *number = part.parse().ok()?;
-    }
-    parts.next().is_none().then_some(numbers)
-}
-
-/// Reads `Z`, `UTC`, `+01:00`, `-0530` or `+01` as the milliseconds by which clocks there are ahead.
-fn offset_ms(zone: &str) -> Option<i64> {
-    if ["", "Z", "UTC"].contains(&zone) {
-        return Some(0);
-    }
-    let (sign, digits) = match zone.split_at_checked(1)? {
-        ("+", digits) => (1, digits.replace(':', "")),
-        ("-", digits) => (-1, digits.replace(':', "")),
-        _ => return None,
+    // A local time that occurs twice, or never, must not silently select a state one hour off.
+    static PARSER: DateTimeParser = DateTimeParser::new().disambiguation(Disambiguation::Reject);
+    // ISO 8601 has no `UTC` suffix and no space before the offset, but logs and our own output do.
+    let text = text.strip_suffix("UTC").unwrap_or(text).trim_end();
+    let text = text.replace(" +", "+").replace(" -", "-").replace(" Z", "Z");
+    let time = if text.ends_with(']') {
+        PARSER.parse_zoned(&text).map(|time| time.timestamp())
+    } else {
+        PARSER.parse_timestamp(&text).or_else(|_| Offset::UTC.to_timestamp(PARSER.parse_datetime(&text)?))
     };
-    let (hours, minutes) = digits.split_at_checked(2)?;
-    let minutes = if minutes.is_empty() { "00" } else { minutes };
-    let [hours, minutes] = [hours, minutes].map(|part| {
-        let is_number = part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
-        is_number.then(|| part.parse::<i64>().ok()).flatten()
-    });
-    let (hours, minutes) = (hours.filter(|hours| *hours < 24)?, minutes.filter(|minutes| *minutes < 60)?);
-    Some(sign * (hours * 60 + minutes) * 60_000)
+    time.ok()?.as_millisecond().try_into().ok()
 }
 
 #[cfg(test)]
@@ -205,8 +134,10 @@ mod tests {
             ("2026-12-12T15:03:07+01:00", THEN),
             ("2026-12-12 08:33:07 -0530", THEN),
             ("2026-12-13T00:03:07.25+10", THEN + 250),
+            ("20261212T140307Z", THEN),
+            ("2026-12-12T15:03:07,250999999+01:00", THEN + 250),
             ("2026-12-12 14:03", THEN - 7_000),
-            ("2026-12-12", THEN - THEN % DAY_MS),
+            ("2026-12-12", THEN - THEN % 86_400_000),
             ("2000-02-29", 951_782_400_000),
             ("1797084187", THEN),
             ("1797084187000", THEN),
@@ -217,10 +148,27 @@ mod tests {
     }
 
     #[test]
+    fn named_time_zones_apply_unless_the_local_time_is_ambiguous() {
+        assert_eq!(parse_moment("2026-12-12 15:03:07[+01:00]"), Ok(THEN));
+        // Named zones come from the system's database, which minimal containers lack.
+        if jiff::tz::TimeZone::get("Europe/Berlin").is_ok() {
+            assert_eq!(parse_moment("2026-12-12 15:03[Europe/Berlin]"), Ok(THEN - 7_000));
+            assert!(parse_moment("2026-10-25 02:30[Europe/Berlin]").is_err());
+        }
+    }
+
+    #[test]
     fn times_ago_are_counted_from_now() {
-        for (text, seconds) in
-            [("10m ago", 600), ("1h 30m ago", 5_400), ("2 days ago", 172_800), ("90s ago", 90), ("now", 0)]
-        {
+        for (text, seconds) in [
+            ("10m ago", 600),
+            ("1h 30m ago", 5_400),
+            ("2 days ago", 172_800),
+            ("90s ago", 90),
+            ("5 mins ago", 300),
+            ("1.5h ago", 5_400),
+            ("1m30s ago", 90),
+            ("now", 0),
+        ] {
             let before = now_ms();
             let ago = parse_moment(text).unwrap() + seconds * 1_000;
             assert!((before..=now_ms()).contains(&ago), "{text}");
@@ -244,7 +192,7 @@ mod tests {
             "2026-12-00",
             "2026-12-12 24:00",
             "2026-12-12 14:60",
-            "2026-12-12 14",
+            "2026-12-12 14:03[Nowhere/Land]",
             "2026-12-12 14:03 CET",
             "2026-12-12 14:03 +1",
             "2026-12-12 14:03 +é",

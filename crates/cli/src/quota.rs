@@ -6,7 +6,7 @@ use clap::Subcommand;
 use kvorum_client::Quota;
 use serde_json::json;
 
-use crate::args::{ClientArgs, bytes, help, quantity};
+use crate::args::{ClientArgs, bytes, help};
 use crate::failure::{Exit, Failure};
 use crate::output::{Io, Object, escape, human_size};
 
@@ -38,7 +38,7 @@ pub enum QuotaAction {
         /// The beginning of the keys
         prefix: OsString,
         /// The most bytes, plain or with KiB, MiB, GiB or TiB
-        #[arg(value_name = "SIZE", value_parser = parse_size)]
+        #[arg(value_name = "SIZE", value_parser = kvorum_units::size::<u64>)]
         limit: u64,
         #[command(flatten)]
         client: ClientArgs,
@@ -65,13 +65,6 @@ impl QuotaAction {
             Self::Set { client, .. } | Self::List { client } | Self::Delete { client, .. } => client,
         }
     }
-}
-
-/// Reads `1GiB`, `500MiB`, or a number of bytes.
-fn parse_size(text: &str) -> Result<u64, String> {
-    let units = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
-    let size = quantity(text, &units, "KiB, MiB, GiB or TiB, such as 1GiB")?;
-    size.ok_or_else(|| "write a size such as 500MiB".to_owned())
 }
 
 pub(crate) async fn quota(action: QuotaAction, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -182,15 +175,5 @@ mod tests {
         let mut captured = Captured::default();
         assert_eq!(captured.run(&node, &["quota", "delete", "a/"]).await, Exit::NotFound);
         assert!(captured.err().starts_with("error: exactly a/ has no quota\n"), "{}", captured.err());
-    }
-
-    #[test]
-    fn sizes_are_whole_numbers_with_a_unit() {
-        for (text, size) in [("0", 0), ("7B", 7), ("4KiB", 4 << 10), ("2MiB", 2 << 20), ("1TiB", 1 << 40)] {
-            assert_eq!(parse_size(text), Ok(size), "{text}");
-        }
-        for text in ["", "GiB", "1GB", "1.5GiB", "-1", "1 GiB", "99999999TiB"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
     }
 }

@@ -15,7 +15,6 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use clap::builder::RangedU64ValueParser;
 use kvorum_certs::Role;
 use serde_json::json;
 
@@ -73,7 +72,7 @@ pub struct SetupArgs {
     #[command(flatten)]
     ports: Ports,
     /// How many days the certificates are valid
-    #[arg(long, value_name = "N", default_value_t = 365, value_parser = RangedU64ValueParser::<u32>::new().range(1..=3_650))]
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = kvorum_units::bounded(kvorum_units::days::<u32>, 1..=3_650))]
     days: u32,
     /// Give the nodes that have a folder new certificates
     #[arg(long)]

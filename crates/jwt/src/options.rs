@@ -63,7 +63,7 @@ fn signed(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError> {
     })?;
     let ttl = match options.get("ttl") {
         None | Some(&"") => TTL,
-        Some(text) => duration(text)
+        Some(text) => kvorum_units::duration_with_unit(text)
             .filter(|ttl| (Duration::from_secs(1)..=MAX_TTL).contains(ttl))
             .ok_or_else(|| {
                 invalid(format!("ttl is {text:?}, and must be a time from 1s to 8760h, such as 5m or 1h30m"))
@@ -81,46 +81,4 @@ fn signed(options: &BTreeMap<&str, &str>) -> Result<Jwt, OptionsError> {
 
 fn algorithm(name: &str) -> Option<Algorithm> {
     name.parse().ok()
-}
-
-/// A time as Go's programs write it: numbers with units, one after the other.
-fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut sum = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, after) = rest.split_at(digits);
-        let unit = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit);
-        let seconds = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        let part = Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?;
-        sum = sum.checked_add(part)?;
-        rest = after;
-    }
-    (!text.is_empty()).then_some(sum)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_read_as_go_writes_them() {
-        for (text, millis) in
-            [("5m", 300_000), ("1h30m", 5_400_000), ("1.5s", 1_500), ("250ms", 250), ("2h0m1s", 7_201_000)]
-        {
-            assert_eq!(duration(text), Some(Duration::from_millis(millis)), "{text}");
-        }
-        for text in ["", "5", "m", "5d", "-5m", "5 m", "1.2.3s", "5m3"] {
-            assert_eq!(duration(text), None, "{text:?}");
-        }
-    }
 }

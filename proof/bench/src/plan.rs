@@ -55,10 +55,10 @@ pub struct Args {
     #[arg(long, default_value_t = 1_000_000, value_name = "N")]
     pub keys: u64,
     /// Bytes per key.
-    #[arg(long, default_value_t = KEY_SIZE, value_name = "BYTES")]
+    #[arg(long, default_value_t = KEY_SIZE, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     pub key_size: usize,
     /// Bytes per value; an answer with another size counts as wrong.
-    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     pub value_size: usize,
     /// Take the keys in order instead of at random (`load` always does).
     #[arg(long)]
@@ -148,8 +148,7 @@ impl Default for Args {
 }
 
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "not a number of seconds".to_owned())?;
-    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
+    kvorum_units::duration(text, Duration::from_secs(1))
 }
 
 /// The options are at odds with each other or out of range.

@@ -66,7 +66,7 @@ struct MutantArgs {
     #[arg(long, value_delimiter = ',', default_values_t = MUTANTS.map(|(name, _)| name.to_owned()))]
     only: Vec<String>,
     /// Minutes within which each must be caught
-    #[arg(long, default_value_t = 30)]
+    #[arg(long, default_value_t = 30, value_parser = kvorum_units::minutes::<u64>)]
     minutes: u64,
 }
 

@@ -23,7 +23,7 @@ pub struct Options {
     #[arg(long)]
     pub preload: Option<PathBuf>,
     /// Seconds during which faults go on
-    #[arg(long, default_value_t = 300)]
+    #[arg(long, default_value_t = 300, value_parser = kvorum_units::seconds::<u64>)]
     pub duration: u64,
     /// Voters [default: 3 or 5, by the seed]
     #[arg(long)]
@@ -48,7 +48,7 @@ pub struct Options {
     #[arg(long, default_value_t = 12)]
     pub clients: usize,
     /// Mean milliseconds of a client's pause between calls
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, default_value_t = 20, value_parser = kvorum_units::millis::<u64>)]
     pub pause: u64,
     /// Moments that are restored out of the cluster's archive, some of them while faults go on
     #[arg(long, default_value_t = 10)]

@@ -22,11 +22,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::access::{Author, Need, Request};
 use crate::error::StorageError;
@@ -273,8 +272,7 @@ impl Desk {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         if self.date.is_empty() || self.second != since.as_secs() {
             self.second = since.as_secs();
-            let second = OffsetDateTime::from(UNIX_EPOCH + Duration::from_secs(self.second));
-            self.date = second.format(&Rfc3339).unwrap_or_default();
+            self.date = Timestamp::from_second(self.second as i64).unwrap_or_default().to_string();
         }
         let date = self.date.trim_end_matches('Z');
         write!(self.text, "{{\"time\":\"{date}.{:06}Z\"", since.subsec_micros())

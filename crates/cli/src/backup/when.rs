@@ -1,12 +1,11 @@
 //! Times as people read them and as names of files have them, in UTC.
 
-use crate::moment::fields;
+use crate::moment::format_utc;
 pub(super) use crate::moment::now_ms;
 
 /// `2026-01-31T23:59:58Z`.
 pub(super) fn text(ms: u64) -> String {
-    let [year, month, day, hour, minute, second] = fields(ms);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+    format_utc(ms, "%FT%TZ")
 }
 
 /// `20260131T235958Z`.

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, value_parser};
+use clap::Args;
 use kvorum_archive::{Key, Target};
+use kvorum_units::{bounded, days, seconds};
 use serde_json::json;
 
 use super::config_text::Settings;
@@ -21,10 +22,10 @@ pub(super) struct BackupArgs {
     #[arg(long = "backup-to", value_name = "TARGET")]
     to: Option<String>,
     /// Seconds between two writes to the archive (default 5)
-    #[arg(long = "backup-interval-seconds", value_name = "S", value_parser = value_parser!(u64).range(1..=3_600))]
+    #[arg(long = "backup-interval-seconds", value_name = "S", value_parser = bounded(seconds::<u64>, 1..=3_600))]
     interval_seconds: Option<u64>,
     /// Days within which every moment can be restored (default 14)
-    #[arg(long = "backup-keep-days", value_name = "DAYS", value_parser = value_parser!(u64).range(1..=36_500))]
+    #[arg(long = "backup-keep-days", value_name = "DAYS", value_parser = bounded(days::<u64>, 1..=36_500))]
     keep_days: Option<u64>,
     /// Encrypt the archive with the key in this file (`openssl rand -hex 32`), which is copied to each node
     #[arg(long = "backup-key-file", value_name = "FILE")]

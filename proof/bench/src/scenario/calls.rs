@@ -47,7 +47,7 @@ pub struct Calls {
     #[arg(long, default_value_t = 16, value_name = "N")]
     connections: usize,
     /// Bytes per value.
-    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
     /// Keys that `page` begins at; `--workload load` has written them.
     #[arg(long, default_value_t = 100_000, value_name = "N")]

@@ -45,7 +45,7 @@ pub struct KeepAlive {
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     leases: u64,
     /// Time to live of each.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = kvorum_units::seconds::<u32>)]
     ttl: u32,
     /// How often each is kept alive.
     #[arg(long, default_value = "10", value_name = "SECONDS", value_parser = seconds)]
@@ -73,7 +73,7 @@ pub struct Expiry {
     #[arg(long, default_value_t = 1, value_name = "N")]
     keys_per_lease: u64,
     /// Time to live of each; must be enough to grant them all.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = kvorum_units::seconds::<u32>)]
     ttl: u32,
     #[command(flatten)]
     writers: Writers,
@@ -88,7 +88,7 @@ pub struct Revoke {
     #[arg(long, default_value_t = 1_000_000, value_name = "N")]
     keys: u64,
     /// Bytes per value.
-    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
     #[command(flatten)]
     writers: Writers,

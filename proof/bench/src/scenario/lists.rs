@@ -21,7 +21,7 @@ pub struct Lists {
     #[arg(long, default_value_t = 40_000, value_name = "N")]
     keys: u64,
     /// Bytes per value.
-    #[arg(long, default_value_t = 10_000, value_name = "BYTES")]
+    #[arg(long, default_value_t = 10_000, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
     /// How often every key is written.
     #[arg(long, default_value_t = 3, value_name = "N")]

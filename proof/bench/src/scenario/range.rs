@@ -20,7 +20,7 @@ pub struct Stream {
     #[arg(long, default_value_t = 100_000, value_name = "N")]
     keys: u64,
     /// Bytes per value.
-    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
     /// How often all keys are read.
     #[arg(long, default_value_t = 5, value_name = "N")]

@@ -47,7 +47,7 @@ pub struct Fanout {
     #[arg(long, default_value_t = 21, value_name = "N")]
     rounds: u64,
     /// Bytes per value, at least 8.
-    #[arg(long, default_value_t = 256, value_name = "BYTES")]
+    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = kvorum_units::size::<usize>)]
     value_size: usize,
 }
 

@@ -30,7 +30,7 @@ pub struct Series {
     #[arg(long, default_value_t = 20)]
     pub runs: u64,
     /// Seconds after which no run begins any more
-    #[arg(long)]
+    #[arg(long, value_parser = kvorum_units::seconds::<u64>)]
     pub duration: Option<u64>,
     /// On how many of three nodes bits flip, 1 or 2 [default: by the seed]
     #[arg(long = "corrupt", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=2))]

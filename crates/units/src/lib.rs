@@ -1,0 +1,227 @@
+//! Parsers for the durations and sizes in Kvorum's options.
+//!
+//! Flags, environment variables and the configuration file share one syntax. A duration is one or more
+//! numbers with units, such as `500ms`, `1.5s`, `1h30m` or `2 days`; each option chooses the unit of a bare
+//! number. A size is a whole number of bytes, or of binary units, such as `64MiB` or `1 TiB`.
+//!
+//! Errors are messages for the user, so the parsers can be passed to clap's `value_parser`.
+
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// Parses a duration in which every number has a unit. Returns `None` if `text` is no such duration.
+pub fn duration_with_unit(text: &str) -> Option<Duration> {
+    // Whatever etcd and etcdctl accept must work too, and humantime rejects a few such forms, like `.5s`.
+    let go = || u64::try_from(go_duration_nanos(text)?).ok().map(Duration::from_nanos);
+    humantime::parse_duration(text).ok().or_else(go)
+}
+
+/// Parses a duration. A bare number, which may have a fraction, is a multiple of `unit`.
+///
+/// # Errors
+/// If `text` is malformed, negative or too large.
+pub fn duration(text: &str, unit: Duration) -> Result<Duration, String> {
+    let parsed = if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        let scaled = |number: f64| Duration::try_from_secs_f64(number * unit.as_secs_f64()).ok();
+        text.parse().ok().and_then(scaled)
+    } else {
+        duration_with_unit(text)
+    };
+    parsed.ok_or_else(|| format!("{text:?} is not a duration; write 500ms, 1.5s, 1h30m or 7d"))
+}
+
+/// Parses a duration into whole milliseconds, the unit of a bare number.
+///
+/// # Errors
+/// If `text` is not a duration, leaves a remainder, or does not fit into `T`.
+pub fn millis<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    whole_units(text, Duration::from_millis(1), "milliseconds")
+}
+
+/// Parses a duration into whole seconds, the unit of a bare number. Fails as [`millis`] does.
+pub fn seconds<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    whole_units(text, Duration::from_secs(1), "seconds")
+}
+
+/// Parses a duration into whole minutes, the unit of a bare number. Fails as [`millis`] does.
+pub fn minutes<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    whole_units(text, Duration::from_secs(60), "minutes")
+}
+
+/// Parses a duration into whole days, the unit of a bare number. Fails as [`millis`] does.
+///
+/// A year (`1y`) has 365.25 days, so the quarter days of whole years are dropped.
+pub fn days<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    whole_units(text, Duration::from_secs(86_400), "days").or_else(|error| {
+        let years = years::<u64>(text).ok().filter(|_| duration_with_unit(text).is_some());
+        years.and_then(|years| T::try_from(u128::from(years) * 1_461 / 4).ok()).ok_or(error)
+    })
+}
+
+/// Parses a duration into whole years of 365.25 days, the unit of a bare number. Fails as [`millis`] does.
+pub fn years<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    whole_units(text, Duration::from_secs(31_557_600), "years")
+}
+
+fn whole_units<T: TryFrom<u128>>(text: &str, unit: Duration, unit_name: &str) -> Result<T, String> {
+    // Integers bypass `duration`, whose floating-point arithmetic would round large ones.
+    let count = if let Ok(count) = text.parse() {
+        count
+    } else {
+        let nanos = duration(text, unit)?.as_nanos();
+        if !nanos.is_multiple_of(unit.as_nanos()) {
+            return Err(format!("{text:?} is not a whole number of {unit_name}"));
+        }
+        nanos / unit.as_nanos()
+    };
+    T::try_from(count).map_err(|_| format!("{text:?} is too long"))
+}
+
+/// Restricts one of the parsers of this crate to `range`, which is in that parser's unit.
+pub fn bounded<T: PartialOrd + Display + Clone>(
+    parse: fn(&str) -> Result<T, String>,
+    range: RangeInclusive<T>,
+) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |text| match parse(text)? {
+        value if range.contains(&value) => Ok(value),
+        value => Err(format!("{value} is not in {}..={}", range.start(), range.end())),
+    }
+}
+
+/// Parses a size into bytes: a whole number, optionally followed by `B`, `KiB`, `MiB`, `GiB` or `TiB`.
+///
+/// # Errors
+/// If `text` is malformed or does not fit into `T`. Units such as `MB` are rejected as ambiguous.
+pub fn size<T: TryFrom<u128>>(text: &str) -> Result<T, String> {
+    const UNITS: [(&str, u128); 5] =
+        [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("B", 1)];
+    let unit = UNITS.iter().find_map(|(name, factor)| Some((text.strip_suffix(name)?, *factor)));
+    let (digits, factor) = unit.unwrap_or((text, 1));
+    let digits = digits.trim();
+    // `parse` alone would accept a sign.
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("{text:?} is not a number of bytes; write 4096, 64KiB, 64MiB or 1GiB"));
+    }
+    let bytes = digits.parse::<u128>().ok().and_then(|number| number.checked_mul(factor));
+    bytes.and_then(|bytes| T::try_from(bytes).ok()).ok_or_else(|| format!("{text:?} is too large"))
+}
+
+/// Parses a duration in Go's syntax, which etcd's flags use, into signed nanoseconds: `1h30m`, `-1.5s` or
+/// `0`. Returns `None` for anything else, including days and spaces.
+pub fn go_duration_nanos(text: &str) -> Option<i128> {
+    let (sign, mut rest) = match text.strip_prefix('-') {
+        Some(rest) => (-1, rest),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    if rest == "0" {
+        return Some(0);
+    }
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let mut sum = None;
+    while !rest.is_empty() {
+        let (amount, tail) = rest.split_at(rest.find(|c: char| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let factor = match unit {
+            "ns" => 1.0,
+            "us" | "µs" | "μs" => 1e3,
+            "ms" => 1e6,
+            "s" => 1e9,
+            "m" => 60e9,
+            "h" => 3_600e9,
+            _ => return None,
+        };
+        let nanos = (amount.parse::<f64>().ok()? * factor).round() as i128;
+        sum = Some(nanos.checked_add(sum.unwrap_or(0))?);
+        rest = tail;
+    }
+    sum.map(|sum| sign * sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn durations_accept_combined_units_fractions_and_days() {
+        for (text, expected) in [
+            ("500ms", 500),
+            ("1m30s", 90_000),
+            ("1h30m", 5_400_000),
+            ("1h 30m", 5_400_000),
+            ("1.5s", 1_500),
+            ("1.5h", 5_400_000),
+            (".5s", 500),
+            ("1.0001h", 3_600_360),
+            ("5 mins", 300_000),
+            ("2d", 172_800_000),
+            ("7d", 604_800_000),
+        ] {
+            assert_eq!(duration(text, SECOND), Ok(Duration::from_millis(expected)), "{text}");
+            assert_eq!(millis(text), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_durations_are_rejected_and_quoted() {
+        for text in ["", ".", "s", "-1", "-1s", "5m3", "1.2.3s", "1x", "inf", "99999999999999999999h"] {
+            assert!(duration(text, SECOND).unwrap_err().contains(&format!("{text:?}")), "{text}");
+        }
+    }
+
+    #[test]
+    fn bare_numbers_use_the_unit_of_the_option() {
+        assert_eq!(duration("0.25", SECOND), Ok(Duration::from_millis(250)));
+        assert_eq!(duration("8", 3_600 * SECOND), Ok(28_800 * SECOND));
+        assert_eq!(duration_with_unit("8"), None);
+        assert_eq!([millis("300"), seconds("300"), minutes("300"), days("300")], [const { Ok(300_u64) }; 4]);
+        assert_eq!(millis("18446744073709551615"), Ok(u64::MAX));
+    }
+
+    #[test]
+    fn whole_units_reject_a_remainder_and_overflow() {
+        assert_eq!([seconds("1m30s"), minutes("1.5h"), days("2w"), years("2y")], [90, 90, 14, 2].map(Ok));
+        assert_eq!([days("1y"), days("4y")], [365, 1_461].map(Ok));
+        for result in [millis("1us"), seconds("1.5s"), days("36h"), days("1.5"), years("1d"), seconds("5m")] {
+            assert!(Result::<u8, String>::is_err(&result), "{result:?}");
+        }
+    }
+
+    #[test]
+    fn bounds_apply_after_conversion() {
+        let parse = bounded(days::<u32>, 1..=14);
+        assert_eq!(parse("2w"), Ok(14));
+        assert!(parse("3w").is_err() && parse("0").is_err());
+    }
+
+    #[test]
+    fn sizes_accept_binary_units_with_or_without_a_space() {
+        for (text, bytes) in [
+            ("0", 0_u64),
+            ("7B", 7),
+            ("4KiB", 4 << 10),
+            ("2MiB", 2 << 20),
+            ("1 GiB", 1 << 30),
+            ("1TiB", 1 << 40),
+        ] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "GiB", "1GB", "1.5GiB", "-1", "+1", "1 0", "99999999TiB"] {
+            assert!(size::<u64>(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn go_syntax_is_strict() {
+        for (text, nanos) in [("0", 0), ("1m30s", 90_000_000_000), ("-1.5s", -1_500_000_000), ("2μs", 2_000)]
+        {
+            assert_eq!(go_duration_nanos(text), Some(nanos), "{text}");
+        }
+        let huge = format!("{}h", "9".repeat(40)).repeat(2);
+        for text in ["", "5", "m", "2d", "5 m", "1h 30m", "5sec", "1.2.3s", &huge] {
+            assert_eq!(go_duration_nanos(text), None, "{text}");
+        }
+    }
+}
