@@ -6,8 +6,8 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
-use clap::builder::PossibleValue;
-use clap::{Arg, Command};
+use clap::Command;
+use clap_mangen::Man;
 
 use crate::args::help;
 use crate::failure::Failure;
@@ -53,79 +53,24 @@ fn name(command: &Command) -> &str {
 
 fn page(command: &Command) -> io::Result<Vec<u8>> {
     let mut page = Vec::new();
-    let (name, about) = (name(command), command.get_about().map(ToString::to_string).unwrap_or_default());
-    let title = escaped(&name.to_uppercase());
-    writeln!(page, ".TH {title} 1 \"\" \"Kvorum {}\" \"Kvorum\"", env!("CARGO_PKG_VERSION"))?;
-    writeln!(page, ".SH NAME\n{} \\- {}", escaped(name), escaped(&about))?;
-    writeln!(page, ".SH SYNOPSIS\n.nf")?;
-    let usage = command.clone().render_usage().to_string();
-    for line in usage.trim_start_matches("Usage:").lines() {
-        writeln!(page, "{}", escaped(line.trim()))?;
-    }
-    writeln!(page, ".fi")?;
-    write_options(&mut page, command)?;
-    if shown(command).next().is_some() {
-        writeln!(page, ".SH COMMANDS")?;
-    }
-    for below in shown(command) {
-        let about = below.get_about().map(ToString::to_string).unwrap_or_default();
-        writeln!(page, ".TP\n\\fB{}\\fR(1)\n{}", escaped(self::name(below)), escaped(&about))?;
-    }
+    // `clap_mangen` would reflow the examples and exit codes, so `write_rest` renders those.
+    let options = command.clone().after_help(None).after_long_help(None);
+    let options = options.mut_subcommands(|sub| if sub.get_name() == "help" { sub.hide(true) } else { sub });
+    Man::new(options)
+        .title(name(command).to_uppercase())
+        // An empty date needs quotes, or the later fields of the title line shift.
+        .date("\"\"")
+        .source(concat!("Kvorum ", env!("CARGO_PKG_VERSION")))
+        .manual("Kvorum")
+        .render(&mut page)?;
     let rest = command.get_after_long_help().or_else(|| command.get_after_help());
     write_rest(&mut page, &rest.map(ToString::to_string).unwrap_or_default())?;
     Ok(page)
 }
 
-/// The options under their headings, in the order in which these come first.
-fn write_options(page: &mut Vec<u8>, command: &Command) -> io::Result<()> {
-    let options: Vec<_> = command.get_arguments().filter(|option| !option.is_hide_set()).collect();
-    let mut headings = Vec::new();
-    for option in &options {
-        if !headings.contains(&heading(option)) {
-            headings.push(heading(option));
-        }
-    }
-    for wanted in headings {
-        writeln!(page, ".SH {}", escaped(&wanted.to_uppercase()))?;
-        for option in options.iter().filter(|option| heading(option) == wanted) {
-            let short = option.get_short().filter(|_| option.get_long().is_some());
-            let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
-            writeln!(page, ".TP\n\\fB{}\\fR", escaped(&format!("{short}{option}")))?;
-            writeln!(page, "{}", escaped(&meaning(option)))?;
-        }
-    }
-    Ok(())
-}
-
-fn heading(option: &Arg) -> &str {
-    option.get_help_heading().unwrap_or(if option.is_positional() { "Arguments" } else { "Options" })
-}
-
-/// The meaning of an option, and the other things that `--help` tells of it, as one paragraph.
-fn meaning(option: &Arg) -> String {
-    let help = option.get_long_help().or_else(|| option.get_help());
-    let mut parts = vec![help.map(ToString::to_string).unwrap_or_default()];
-    let defaults: Vec<_> = option.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
-    // A flag that takes no value has `false` for one.
-    let is_told = option.get_action().takes_values() && !option.is_hide_default_value_set();
-    if is_told && !defaults.is_empty() {
-        parts.push(format!("[default: {}]", defaults.join(" ")));
-    }
-    if let Some(variable) = option.get_env() {
-        parts.push(format!("[env: {}]", variable.to_string_lossy()));
-    }
-    let values = option.get_possible_values();
-    let values = values.iter().filter(|value| !value.is_hide_set()).map(PossibleValue::get_name);
-    let values: Vec<_> = values.collect();
-    if !values.is_empty() && !option.is_hide_possible_values_set() {
-        parts.push(format!("[possible values: {}]", values.join(", ")));
-    }
-    parts.join(" ").split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
 /// The text below the options: titles become headings, and lines that are indented stay as they are.
 fn write_rest(page: &mut Vec<u8>, text: &str) -> io::Result<()> {
-    let (mut is_indented, mut follows_gap) = (false, false);
+    let (mut is_indented, mut follows_gap) = (false, true);
     for line in text.lines() {
         if line.is_empty() {
             follows_gap = true;
@@ -168,6 +113,8 @@ fn escaped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::Arg;
+
     use super::*;
 
     fn command() -> Command {
@@ -191,7 +138,7 @@ mod tests {
         pages.sort();
         assert_eq!(pages, ["kvorum-add.1", "kvorum.1"]);
         let root = fs::read_to_string(args.folder.join("kvorum.1")).unwrap();
-        assert!(root.ends_with(".SH COMMANDS\n.TP\n\\fBkvorum\\-add\\fR(1)\nAdd a member\n"), "{root}");
+        assert!(root.ends_with(".SH SUBCOMMANDS\n.TP\nkvorum\\-add(1)\nAdd a member\n"), "{root}");
     }
 
     #[test]
@@ -200,9 +147,10 @@ mod tests {
         root.build();
         let page = String::from_utf8(page(root.find_subcommand("add").unwrap()).unwrap()).unwrap();
         for part in [
-            ".SH NAME\nkvorum\\-add \\- Add a member\n.SH SYNOPSIS\n.nf\nkvorum add ",
-            ".SH ARGUMENTS\n.TP\n\\fB<ID>\\fR\nIts id\n",
-            ".TP\n\\fB\\-r, \\-\\-role <ROLE>\\fR\nIts role [default: voter]\n",
+            ".TH KVORUM-ADD 1 \"\" \"Kvorum ",
+            ".SH NAME\nkvorum\\-add \\- Add a member\n.SH SYNOPSIS\n\\fBkvorum add\\fR ",
+            "\nIts id\n",
+            " [default: voter]\nIts role\n",
             ".SH TIME\n.TP\n\\fB\\-\\-late\\fR\nWaits\n",
             ".SH EXAMPLES\n.nf\n  kvorum add \\(aqa b\\(aq \\(ti/c\n  .hidden\n.fi\n.PP\nOne at a time,\n",
             "\nplease.\n.SH EXIT CODES\n.nf\n  0  done\n.fi\n",
