@@ -101,7 +101,7 @@ async function reach(method, path, { at, signal, wait = WAIT, body, headers, as,
         if (refused?.response.status !== 503) refused = { response, token };
         continue;
       }
-      if (!response.ok && /"code":"unknown_route"|"message":"unknown query parameter/.test(await response.clone().text())) {
+      if (!response.ok && /"code":"unknown_route"|"unknown_parameter":/.test(await response.clone().text())) {
         older = { code: 'older' };
         continue;
       }

@@ -87,7 +87,7 @@ pub enum StorageError {
     },
     /// The store refuses to work after an earlier failure.
     #[error("an earlier write failed, so nothing more is written: {0}")]
-    Poisoned(String),
+    Poisoned(Box<Self>),
 }
 
 /// The first word of RocksDB's messages about bytes that are not those that it has written.
@@ -122,10 +122,7 @@ impl StorageError {
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Database { reason, .. } => tells_of_damage(reason),
-            // It quotes the first failure, behind what was being done.
-            Self::Poisoned(reason) => {
-                reason.split_once("failed: ").is_some_and(|(_, message)| tells_of_damage(message))
-            }
+            Self::Poisoned(first) => first.is_damage(),
             // A newer release wrote what only that one understands.
             Self::Corrupt { source: DecodeError::Version { found, known, .. }, .. } => found <= known,
             Self::Corrupt { source: DecodeError::UnknownTag { .. }, .. } | Self::File { .. } => false,

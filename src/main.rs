@@ -243,11 +243,12 @@ fn run(config: &Config) -> ExitCode {
         match started {
             Ok(Ok(node)) => wait_and_stop(node, config, signals).await,
             Ok(Err(error @ StartError::Rebuilds(_))) => {
-                tracing::warn!("{error}");
+                tracing::warn!(event = "storage_corrupt", "{error}");
                 start_again(config, signals).await
             }
             Ok(Err(error)) => {
-                tracing::error!("{error}");
+                let event = matches!(error, StartError::Listen { .. }).then_some("listen_failed");
+                tracing::error!(event, "{error}");
                 exit_at_once(FAILED)
             }
             Err(error) => fail(FAILED, &error),
@@ -363,7 +364,7 @@ fn exit_when_told(config: &Config, signal: SignalKind) -> ! {
 ///
 /// An operator who has asked for the end meanwhile gets it. The new program would know nothing of that.
 async fn start_again(config: &Config, signals: StopSignals) -> ! {
-    tracing::info!("starting again");
+    tracing::info!(event = "restarting", "starting again");
     if let Some(signal) = signals.end().await {
         exit_when_told(config, signal);
     }

@@ -305,9 +305,15 @@ fn shares(config: &Config) -> Result<Shares, StartError> {
     let Shares { clients, spare, .. } = shares;
     if limit < descriptors::AMPLE {
         let advice = "further connections are refused; raise `ulimit -n` to 65536 where many clients connect";
-        tracing::warn!(limit, clients, spare, "few files may be open: {advice}");
+        tracing::warn!(event = "file_limit", limit, clients, spare, "few files may be open: {advice}");
     } else {
-        tracing::info!(limit, clients, spare, "files that may be open, and connections among them");
+        tracing::info!(
+            event = "file_limit",
+            limit,
+            clients,
+            spare,
+            "files that may be open, and connections among them"
+        );
     }
     Ok(shares)
 }

@@ -186,8 +186,7 @@ function cellsOf(member, isLost) {
   const state = stateOf(member, isLost);
   const below = (words) => h('small', words);
   const begin = (words) => [[h('strong', id), below(addr)], [badge(SHAPES[state], t(`state.${state}`)), below(words)]];
-  // The reason begins with name and address, which stand beside it.
-  if (state === 'down' || !status) return [...begin(error?.replace(/^.* can't be reached: /, '')), ...Array(6).fill('–')];
+  if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
   const { disk_free_bytes: free, disk_total_bytes: total, certificate_days: days, state_hash: hash } = status;
   return [
     ...begin(state === 'unready' ? status.not_ready_reason : t('node.up', { span: span(status.uptime_seconds) })),

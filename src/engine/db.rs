@@ -50,7 +50,7 @@ pub struct Db {
     is_abandoned: AtomicBool,
     /// The number of the last flush; held while one runs.
     flushes: Mutex<u64>,
-    poison: OnceLock<String>,
+    poison: OnceLock<StorageError>,
 }
 
 /// Bytes that are read where `RocksDB` holds them, without a copy. Short-lived: it
@@ -362,8 +362,8 @@ impl Db {
     }
 
     /// Why nothing more is written, if so.
-    pub fn poison(&self) -> Option<&str> {
-        self.poison.get().map(String::as_str)
+    pub fn poison(&self) -> Option<&StorageError> {
+        self.poison.get()
     }
 
     fn sum_property(&self, name: &'static rocksdb::properties::PropName) -> u64 {
@@ -378,13 +378,13 @@ impl Db {
     fn refuse_poisoned(&self) -> Result<(), StorageError> {
         match self.poison.get() {
             None => Ok(()),
-            Some(reason) => Err(StorageError::Poisoned(reason.clone())),
+            Some(first) => Err(StorageError::Poisoned(Box::new(first.clone()))),
         }
     }
 
     fn poisoned_by(&self, action: &'static str, error: &rocksdb::Error) -> StorageError {
         let error = database_error(action, error);
-        self.poison.get_or_init(|| error.to_string());
+        self.poison.get_or_init(|| error.clone());
         error
     }
 }

@@ -196,12 +196,12 @@ fn after_a_failed_write_every_later_one_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), Journal::External));
     let db = Db::open_read_only(dir.path(), &[LOG, CELLS], Journal::External, &small()).unwrap();
-    assert_eq!(db.poison(), None);
+    assert!(db.poison().is_none());
     assert!(matches!(db.write(append(&db, 0..1)), Err(StorageError::Database { .. })));
     assert!(matches!(db.write(append(&db, 0..1)), Err(StorageError::Poisoned(_))));
     assert!(matches!(db.flush(), Err(StorageError::Poisoned(_))));
     assert!(matches!(db.checkpoint(&dir.path().join("copy")), Err(StorageError::Poisoned(_))));
-    assert!(db.poison().unwrap().contains("writing a batch"));
+    assert!(matches!(db.poison(), Some(StorageError::Database { .. })));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use super::Members;
 use crate::NodeId;
 use crate::command::Alarm;
 use crate::openraft_network::inbound::Refusal;
-use crate::openraft_network::transport::Purpose;
+use crate::openraft_network::transport::{CallError, Purpose};
 
 /// How long a peer may take to tell its status.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -164,6 +164,8 @@ impl Members {
         let asking = transport.ask(Purpose::Forward, id, addr, "/peer-status", question, STATUS_TIMEOUT);
         let answer = asking.await.map_err(|error| match error.code() {
             Some(Refusal::DAMAGED_LOG) => error.reason(),
+            // Whoever shows this error already names the member and its address.
+            None if matches!(error, CallError::Unreachable { .. }) => error.reason(),
             Some(_) | None => error.to_string(),
         })?;
         let status: Status = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;

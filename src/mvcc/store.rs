@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// Why nothing more is written, if an earlier write failed.
-    pub fn poison(&self) -> Option<&str> {
+    pub fn poison(&self) -> Option<&StorageError> {
         self.shared.db.poison()
     }
 

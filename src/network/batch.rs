@@ -18,7 +18,6 @@ use super::error::{ErrorAnswer, Failure};
 use super::offload::offload;
 use super::operations::{DeleteBody, PutBody};
 use super::place::JsonPath;
-use super::txn::converted;
 use crate::command::{Op, Txn};
 use crate::config::Limits;
 use crate::error::Error;
@@ -148,8 +147,11 @@ pub(super) async fn batch(mut call: Call) -> Result<HttpResponse, Failure> {
     let total = body.operations.len();
     let bytes = size_of_val(body.operations.as_slice());
     let convert = move || {
-        let convert = |op: BatchOp, place: &JsonPath<'_>| op.into_op(place, &limits);
-        let operations = converted(body.operations, &JsonPath::Root.field("operations"), convert)?;
+        let list = JsonPath::Root.field("operations");
+        let convert = |(index, op): (usize, BatchOp)| {
+            op.into_op(&list.item(index), &limits).map_err(|failure| failure.with_detail("operation", index))
+        };
+        let operations = body.operations.into_iter().enumerate().map(convert).collect::<Result<_, _>>()?;
         Ok::<_, Failure>(parted(operations, max_txn_ops))
     };
     let parts = offload(bytes, convert).await?;

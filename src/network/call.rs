@@ -198,7 +198,7 @@ impl Call {
     pub(super) fn query(&self, allowed: &[&'static str]) -> Result<Query, Failure> {
         match self.request.uri().query() {
             None => Ok(Query::default()),
-            Some(raw) => Ok(Query::parse(raw, allowed)?),
+            Some(raw) => Query::parse(raw, allowed),
         }
     }
 

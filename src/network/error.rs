@@ -54,6 +54,16 @@ pub(super) enum Failure {
         /// The mistake in it.
         error: Error,
     },
+    /// Another failure, with one more field in its `details`.
+    #[error("{failure}")]
+    WithDetail {
+        /// The failure that determines the status, code and message.
+        failure: Box<Self>,
+        /// The name of the field.
+        name: &'static str,
+        /// The value of the field.
+        value: Value,
+    },
     /// A batch stopped midway.
     #[error("{completed} of {total} operations were carried out, and then: {}", what_stopped(.error))]
     Batch {
@@ -106,6 +116,11 @@ impl Failure {
         Self::Service(Error::Invalid(message.into()))
     }
 
+    /// Adds a field to the error's `details`, so that clients need not parse the message.
+    pub(super) fn with_detail(self, name: &'static str, value: impl Into<Value>) -> Self {
+        Self::WithDetail { failure: Box::new(self), name, value: value.into() }
+    }
+
     /// The failure as clients read it.
     pub(super) fn answer(&self) -> ErrorAnswer {
         let (code, message) = (self.code(), shortened(self.to_string()));
@@ -118,6 +133,7 @@ impl Failure {
             | Self::Gap { error, .. }
             | Self::Part { error, .. }
             | Self::Batch { error, .. } => error.code(),
+            Self::WithDetail { failure, .. } => failure.code(),
             Self::KeyAbsent { .. } => "not_found",
             Self::UnknownPath => "unknown_route",
             Self::WrongPort { .. } => WrongPort::CODE,
@@ -136,6 +152,13 @@ impl Failure {
                 let mut details = service_details(error);
                 if let Some(details) = details.as_object_mut() {
                     details.insert("completed".to_owned(), json!(completed));
+                }
+                details
+            }
+            Self::WithDetail { failure, name, value } => {
+                let mut details = failure.details();
+                if let Some(details) = details.as_object_mut() {
+                    details.insert((*name).to_owned(), value.clone());
                 }
                 details
             }
@@ -166,6 +189,7 @@ impl Failure {
                     headers.insert(name, value);
                 }
             }
+            Self::WithDetail { failure, .. } => failure.headers(response),
             Self::KeyAbsent { revision } => {
                 headers.insert(REVISION, HeaderValue::from(*revision));
             }
@@ -195,6 +219,7 @@ impl ResponseError for Failure {
             | Self::Gap { error, .. }
             | Self::Part { error, .. }
             | Self::Batch { error, .. } => service_status(error),
+            Self::WithDetail { failure, .. } => failure.status_code(),
             Self::KeyAbsent { .. } | Self::UnknownPath => StatusCode::NOT_FOUND,
             Self::NotModified { .. } => StatusCode::NOT_MODIFIED,
             Self::MethodNotAllowed { .. } => StatusCode::METHOD_NOT_ALLOWED,

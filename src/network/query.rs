@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use super::error::Failure;
 use crate::error::Error;
 use crate::service::Consistency;
 
@@ -25,7 +26,7 @@ impl Query {
     ///
     /// # Errors
     /// `Invalid` for unknown or repeated parameters and broken percent-encoding.
-    pub(super) fn parse(raw: &str, allowed: &[&'static str]) -> Result<Self, Error> {
+    pub(super) fn parse(raw: &str, allowed: &[&'static str]) -> Result<Self, Failure> {
         let mut query = Self::default();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -34,7 +35,7 @@ impl Query {
                 return Err(unknown(&name, allowed));
             };
             if query.bytes(known).is_some() {
-                return Err(Error::Invalid(format!("the query parameter {known} comes twice")));
+                return Err(Failure::invalid(format!("the query parameter {known} comes twice")));
             }
             query.pairs.push((known, decode(value, Plus::IsSpace)?));
         }
@@ -86,14 +87,15 @@ impl Query {
     }
 }
 
-fn unknown(name: &[u8], allowed: &[&'static str]) -> Error {
+fn unknown(name: &[u8], allowed: &[&'static str]) -> Failure {
     let shown: String = String::from_utf8_lossy(name).chars().take(64).collect();
     let takes = if allowed.is_empty() {
         "this path takes none".into()
     } else {
         Cow::from(format!("this path takes {}", allowed.join(", ")))
     };
-    Error::Invalid(format!("unknown query parameter {shown:?}; {takes}"))
+    Failure::invalid(format!("unknown query parameter {shown:?}; {takes}"))
+        .with_detail("unknown_parameter", shown)
 }
 
 /// The meaning of `+`: a space in queries (as HTML forms have it), itself in paths.

@@ -158,7 +158,7 @@ impl TxnBody {
 }
 
 /// Converts the items of the list at `place`.
-pub(super) fn converted<T, U>(
+fn converted<T, U>(
     items: Vec<T>,
     place: &JsonPath<'_>,
     mut convert: impl FnMut(T, &JsonPath<'_>) -> Result<U, Failure>,

@@ -82,7 +82,7 @@ async fn answer(
     let (status, body) = if head.uri.path() == "/health" {
         (StatusCode::OK, json!({ "status": "alive" }))
     } else {
-        let error = json!({ "code": code, "message": message, "details": {} });
+        let error = json!({ "code": code, "message": message, "details": { "corrupt_log": true } });
         (StatusCode::SERVICE_UNAVAILABLE, json!({ "error": error }))
     };
     let mut response = Response::new(Full::from(body.to_string()));

@@ -113,7 +113,7 @@ mod tests {
             assert!(damage.first().is_none() && damage.watch().borrow().times == 0);
         }
         let rotten = database("Corruption: block checksum mismatch");
-        let poisoned = StorageError::Poisoned(rotten.to_string());
+        let poisoned = StorageError::Poisoned(Box::new(rotten.clone()));
         for error in [rotten, poisoned, of_version(0)] {
             let damage = Damage::none();
             damage.note_within(&error.clone().into());

@@ -239,11 +239,17 @@ impl Integrity {
         };
         match start_again_over(&self.node.data, &damage) {
             Ok(purpose) => {
-                tracing::warn!("this node's data is damaged ({damage}); it starts again {purpose}");
+                tracing::warn!(
+                    event = "storage_corrupt",
+                    "this node's data is damaged ({damage}); it starts again {purpose}"
+                );
                 true
             }
             Err(obstacle) => {
-                tracing::error!("this node's data is damaged ({damage}), and stays as it is: {obstacle}");
+                tracing::error!(
+                    event = "storage_corrupt",
+                    "this node's data is damaged ({damage}), and stays as it is: {obstacle}"
+                );
                 false
             }
         }

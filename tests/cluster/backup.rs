@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use kvorum::config::Seconds;
 use kvorum::mvcc::{EngineOptions, Store};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -86,7 +87,7 @@ async fn a_key_begins_a_sealed_archive_and_nothing_without_its_seal_is_restored_
     let [target, key] = ["archive", "key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned());
     fs::write(&key, "7".repeat(64)).unwrap();
     let builder = Builder::new().options(|options| {
-        (options.backup_to, options.backup_interval_seconds) = (Some(target.clone()), Some(1));
+        (options.backup_to, options.backup_interval_seconds) = (Some(target.clone()), Some(Seconds(1)));
     });
     let mut cluster = builder.form(1).await;
     let cli = Cli::of(&cluster);

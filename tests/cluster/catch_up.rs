@@ -1,7 +1,7 @@
 //! Nodes that were away come back: by the log, or by a snapshot when the log that
 //! they need is gone.
 
-use kvorum::config::ByteSize;
+use kvorum::config::{ByteSize, Millis};
 
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
@@ -116,7 +116,7 @@ async fn the_log_is_shortened_while_a_node_is_slowly_sent_a_snapshot() {
         options.snapshot_log_bytes = Some(ByteSize(1 << 20));
         options.log_bytes_to_keep = Some(ByteSize(0));
         options.log_entries_to_keep = Some(0);
-        options.learner_catch_up_timeout_ms = Some(600_000);
+        options.learner_catch_up_timeout_ms = Some(Millis(600_000));
     };
     let mut cluster = Builder::new().options(slow).form(1).await;
     for nth in 0..12 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process::Stdio;
 
-use kvorum::config::ByteSize;
+use kvorum::config::{ByteSize, Seconds};
 use tokio::process::{Child, Command};
 
 use crate::cli::Cli;
@@ -171,7 +171,7 @@ async fn backup_status_fails_at_every_node_while_target_or_leader_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let [target, away] = ["archive", "away"].map(|name| dir.path().join(name));
     let builder = Builder::new().options(|options| {
-        (options.backup_to, options.backup_interval_seconds) = (Some(target.display().to_string()), Some(1));
+        (options.backup_to, options.backup_interval_seconds) = (Some(target.display().to_string()), Some(Seconds(1)));
     });
     let mut cluster = builder.form(3).await;
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;

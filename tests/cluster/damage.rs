@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::Options;
+use kvorum::config::{Millis, Options, Seconds};
 use kvorum::mvcc::{EngineOptions, Store};
 use kvorum::service::Status;
 use serde_json::json;
@@ -21,8 +21,8 @@ use crate::support::load::{Acknowledged, Load};
 /// Nodes that look often.
 fn watchful() -> Builder {
     Builder::new().options(|options: &mut Options| {
-        options.compare_interval_ms = Some(200);
-        options.scrub_interval_seconds = Some(1);
+        options.compare_interval_ms = Some(Millis(200));
+        options.scrub_interval_seconds = Some(Seconds(1));
     })
 }
 
@@ -277,7 +277,7 @@ async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() 
 /// their leader, node 1, where nobody looks. Node 3 was away meanwhile if it is to be.
 async fn unnoticed_damage(is_one_away: bool) -> (TestCluster, BTreeMap<String, Acknowledged>) {
     let builder = Builder::new().options(|options| {
-        options.compare_interval_ms = Some(200);
+        options.compare_interval_ms = Some(Millis(200));
         options.log_entries_to_keep = Some(0);
     });
     let mut cluster = builder.form(3).await;

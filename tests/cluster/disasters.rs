@@ -7,7 +7,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvorum::config::Options;
+use kvorum::config::{Options, Seconds};
 use serde_json::json;
 
 use crate::manual::Operator;
@@ -193,7 +193,7 @@ async fn a_slip_is_undone_while_the_cluster_goes_on_and_an_archive_gives_any_mom
     let archive = tempfile::tempdir().unwrap();
     let archived = |options: &mut Options| {
         options.backup_to = Some(archive.path().to_str().unwrap().to_owned());
-        options.backup_interval_seconds = Some(1);
+        options.backup_interval_seconds = Some(Seconds(1));
     };
     let mut cluster = Builder::new().options(archived).secret(SECRET).form(3).await;
     let mut operator = Operator::with_secret(SECRET);

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum::config::Millis;
+
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::load::Load;
@@ -68,7 +70,8 @@ async fn three_nodes_in_process_elect_another_leader_when_it_is_dropped() {
 /// Nodes whose election timeout is longer than any test waits.
 fn patient() -> Builder {
     Builder::new().options(|options| {
-        (options.election_timeout_min_ms, options.election_timeout_max_ms) = (Some(300_000), Some(400_000));
+        (options.election_timeout_min_ms, options.election_timeout_max_ms) =
+            (Some(Millis(300_000)), Some(Millis(400_000)));
     })
 }
 
@@ -177,7 +180,7 @@ async fn nodes_restarted_one_after_the_other_under_load_lose_nothing_acknowledge
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_through_a_follower_do_not_wait_for_a_leader_that_fell_silent() {
     let mut cluster =
-        Builder::new().options(|options| options.request_timeout_ms = Some(600_000)).form(3).await;
+        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(600_000))).form(3).await;
     let old = cluster.leader().await;
     cluster.put(old, "k", "v").await.ok();
     let followers: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvorum::config::{ByteSize, Options};
+use kvorum::config::{ByteSize, Millis, Options};
 use serde_json::json;
 
 use crate::manual::Operator;
@@ -97,7 +97,7 @@ async fn full_disks_refuse_puts_until_deletes_and_compaction_have_made_room() {
     if !can_mount() {
         return;
     }
-    let slowly = |options: &mut Options| options.request_timeout_ms = Some(25_000);
+    let slowly = |options: &mut Options| options.request_timeout_ms = Some(Millis(25_000));
     let mut cluster = Builder::new().options(slowly).disks_of(128 * MIB).form(3).await;
     let keys = fill(&cluster).await;
     assert!(keys > 50, "most of the disk can be used, not {keys} keys");

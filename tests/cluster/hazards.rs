@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use kvorum::config::Millis;
+
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::load::Load;
@@ -101,8 +103,11 @@ async fn a_leader_that_lost_its_newest_entries_does_not_reuse_their_log_ids() {
 /// one's lease: the old one must not answer out of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_leader_serves_nothing_stale_when_followers_forget_its_lease() {
-    let mut cluster =
-        Builder::new().with_links().options(|options| options.request_timeout_ms = Some(1_000)).form(3).await;
+    let mut cluster = Builder::new()
+        .with_links()
+        .options(|options| options.request_timeout_ms = Some(Millis(1_000)))
+        .form(3)
+        .await;
     for round in 0..3 {
         let old = cluster.leader().await;
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();

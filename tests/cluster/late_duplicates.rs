@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use kvorum::NodeId;
+use kvorum::config::Millis;
 use kvorum_client::{Client, Operation, Range, Right, Txn};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -107,7 +108,7 @@ async fn wait_for_stamps(cluster: &TestCluster) -> String {
 
 /// Builds clusters that forget an idempotency key at once.
 fn forgetful() -> Builder {
-    Builder::new().options(|options| options.idempotency_ttl_ms = Some(1))
+    Builder::new().options(|options| options.idempotency_ttl_ms = Some(Millis(1)))
 }
 
 fn client_of(cluster: &TestCluster) -> Client {
@@ -118,7 +119,8 @@ fn client_of(cluster: &TestCluster) -> Client {
 async fn assert_rejected(cluster: &TestCluster, through: NodeId, request: &Held) {
     eventually("the duplicate is rejected", async || {
         let response = request.deliver(&cluster.http, cluster.addr(through)).await;
-        let is_stale = response.status == 409 && response.text().contains("stamp is too old");
+        let is_stale = response.status == 409
+            && response.headers.get("x-kvorum-error").is_some_and(|code| code == "stale_stamp");
         if is_stale { Ok(()) } else { Err(format!("{request:?}: {}", response.text())) }
     })
     .await;

@@ -1,5 +1,6 @@
 //! Nodes that join and leave, and changes that are refused.
 
+use kvorum::config::Millis;
 use serde_json::json;
 
 use crate::support::cluster::{Builder, TestCluster};
@@ -224,7 +225,7 @@ async fn a_node_that_left_can_come_back_under_its_id_with_an_empty_folder() {
 async fn adding_a_slow_learner_answers_at_the_time_limit_and_goes_on() {
     let mut cluster = Builder::new()
         .options(|options| {
-            options.learner_catch_up_timeout_ms = Some(500);
+            options.learner_catch_up_timeout_ms = Some(Millis(500));
             options.snapshot_rate_bytes_per_second = Some("160KiB".parse().unwrap());
         })
         .form(1)
@@ -278,10 +279,10 @@ async fn a_leader_that_was_just_elected_takes_changes_at_once() {
 async fn beside_refill() -> TestCluster {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(kvorum::config::ByteSize(64 << 10));
-        options.learner_catch_up_timeout_ms = Some(500);
+        options.learner_catch_up_timeout_ms = Some(Millis(500));
         // Node 1 must stay the leader on a busy machine.
-        options.election_timeout_min_ms = Some(2_000);
-        options.election_timeout_max_ms = Some(3_000);
+        options.election_timeout_min_ms = Some(Millis(2_000));
+        options.election_timeout_max_ms = Some(Millis(3_000));
     });
     let mut cluster = slow.form(3).await;
     for number in 0..10 {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use kvorum::config::Millis;
+
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 
 fn partitionable() -> Builder {
-    Builder::new().with_links().options(|options| options.request_timeout_ms = Some(1_500))
+    Builder::new().with_links().options(|options| options.request_timeout_ms = Some(Millis(1_500)))
 }
 
 fn isolate(cluster: &TestCluster, id: u64) -> Vec<u64> {

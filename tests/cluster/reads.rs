@@ -1,5 +1,6 @@
 //! Any node takes any call, and a linearizable read misses nothing.
 
+use kvorum::config::Millis;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -100,7 +101,8 @@ async fn a_follower_that_acknowledges_a_write_has_applied_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_reads_end_with_their_time_and_keep_no_short_one_waiting() {
     const KEYS: usize = 160_000;
-    let cluster = Builder::new().options(|options| options.request_timeout_ms = Some(3_000)).form(1).await;
+    let cluster =
+        Builder::new().options(|options| options.request_timeout_ms = Some(Millis(3_000))).form(1).await;
     let addr = cluster.addr(1);
     for first in (0..KEYS).step_by(20_000) {
         let put = |key: usize| json!({"put": {"key": format!("key {key:07}"), "value": ""}});

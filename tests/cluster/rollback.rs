@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum::config::ByteSize;
+use kvorum::config::{ByteSize, Millis};
 use serde_json::json;
 
 use crate::cli::Cli;
@@ -45,8 +45,8 @@ pub(crate) fn roll_back(cluster: &mut TestCluster, id: NodeId, copy: PathBuf) {
 /// Three voters, of which node 1 leads with timeouts that survive a busy machine.
 async fn steady(builder: Builder) -> TestCluster {
     let builder = builder.options(|options| {
-        options.election_timeout_min_ms = Some(2_000);
-        options.election_timeout_max_ms = Some(3_000);
+        options.election_timeout_min_ms = Some(Millis(2_000));
+        options.election_timeout_max_ms = Some(Millis(3_000));
     });
     let cluster = Box::pin(builder.form(3)).await;
     lead_by_node_1(&cluster).await;
@@ -78,7 +78,7 @@ async fn idle_leader_refills_rolled_back_follower_also_over_a_slow_link() {
 async fn rolled_back_follower_neither_votes_nor_confirms_reads_until_refilled() {
     let slow = Builder::new().options(|options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
-        options.request_timeout_ms = Some(2_000);
+        options.request_timeout_ms = Some(Millis(2_000));
     });
     let mut cluster = steady(slow).await;
     let copy = take_copy(&mut cluster, 3).await;

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use kvorum::config::Options;
+use kvorum::config::{Millis, Options};
 use kvorum_certs::{Authority, Certified, Role, Subject};
 use kvorum_tls::{AnyServer, HTTP_1, PEER_PROTOCOL};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -434,7 +434,8 @@ async fn with_own_certificates(certificates: &Certificates) -> TestCluster {
         (options.peer_cert_file, options.peer_key_file) = (Some(file.clone()), Some(file));
         options.peer_trusted_ca_file = Some(certificates.path("ca.pem"));
         // An election that comes by chance would cost the connections that these tests are about.
-        (options.election_timeout_min_ms, options.election_timeout_max_ms) = (Some(2_000), Some(3_000));
+        (options.election_timeout_min_ms, options.election_timeout_max_ms) =
+            (Some(Millis(2_000)), Some(Millis(3_000)));
         cluster.add_node(id).await;
     }
     let voters: Vec<_> = cluster.ids().into_iter().map(|id| (id, cluster.addr(id))).collect();

@@ -229,7 +229,7 @@ impl TestNode {
             if ended.is_some() {
                 // Somebody else's connection may hold the port for a moment.
                 let log = self.log();
-                let retry = log.lines().last().is_some_and(|line| line.contains("can't listen on"));
+                let retry = log.lines().last().is_some_and(|line| line.contains("listen_failed"));
                 assert!(retry, "node {} ended: {ended:?}", self.id);
                 self.running = Running::Process(self.spawn());
             }

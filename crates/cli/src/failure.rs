@@ -4,10 +4,13 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvorum_client::Error;
+use kvorum_client::{Error, UnavailableCause};
 use serde_json::{Map, Value, json};
 
 use crate::args::Format;
+
+/// The default hint when no endpoint accepts a connection.
+const NOT_RUNNING_HINT: &str = "is the cluster running? `kvorum local` starts one; name other nodes with --endpoints or KVORUM_ENDPOINTS";
 
 /// The codes by which the cluster says that something is not there.
 const NOT_FOUND: [&str; 7] = [
@@ -140,9 +143,9 @@ impl Failure {
         if let Self::Report(report) = self { &report.code } else { "" }
     }
 
-    /// Whether its hint has these words.
-    pub(crate) fn hint_names(&self, words: &str) -> bool {
-        matches!(self, Self::Report(report) if report.hint.as_ref().is_some_and(|hint| hint.contains(words)))
+    /// Returns whether the failure still has the default hint for a cluster that is not running.
+    pub(crate) fn has_not_running_hint(&self) -> bool {
+        matches!(self, Self::Report(report) if report.hint.as_deref() == Some(NOT_RUNNING_HINT))
     }
 
     /// The same failure, with values that belong to its code.
@@ -260,18 +263,15 @@ fn hint_for(error: &Error) -> Option<&'static str> {
         Error::InvalidInput(_) => return None,
         Error::ConditionFailed { .. } => "read the key again and decide by its current revision",
         // The node has named the command that helps.
-        Error::Unavailable { message } if message.contains("`kvorum ") => return None,
-        // A node that refuses for overload names the bound that was reached.
-        Error::Unavailable { message } if message.contains("(bound: ") => {
+        Error::Unavailable { cause: UnavailableCause::NeedsOperator, .. } => return None,
+        Error::Unavailable { cause: UnavailableCause::Overloaded, .. } => {
             "the cluster is busy: try again later, or send fewer requests at a time"
         }
         Error::Unavailable { .. } => {
             "see `kvorum status`; a majority of the members must be running, and --endpoints must name one"
         }
         Error::Transport { tls: Some(fault), .. } => fault.remedy(),
-        Error::Transport { tls: None, .. } => {
-            "is the cluster running? `kvorum local` starts one; name other nodes with --endpoints or KVORUM_ENDPOINTS"
-        }
+        Error::Transport { tls: None, .. } => NOT_RUNNING_HINT,
         Error::Unauthenticated { code, .. } => who_calls(code),
         Error::PermissionDenied { .. } => {
             "an administrator gives rights with `kvorum role grant` and looks at them with `kvorum auth can`"
@@ -366,7 +366,7 @@ mod tests {
             (Error::PermissionDenied { message: message() }, Exit::Failed),
             (api("compacted"), Exit::Failed),
             (api("answer_lost"), Exit::Failed),
-            (Error::Unavailable { message: message() }, Exit::Unavailable),
+            (Error::Unavailable { message: message(), cause: UnavailableCause::Other }, Exit::Unavailable),
             (Error::Transport { message: message(), tls: None }, Exit::Unavailable),
             (Error::Timeout { message: message(), details: Map::new() }, Exit::Unavailable),
             (Error::OutcomeUnknown { message: message(), idempotency_key: None }, Exit::Unavailable),
@@ -423,9 +423,9 @@ mod tests {
 
     #[test]
     fn overload_is_not_blamed_on_a_majority() {
-        let hint = |message: &str| hint_for(&Error::Unavailable { message: message.to_owned() }).unwrap();
-        assert!(hint("node 1 has no room (bound: memory); it was not carried out").contains("busy"));
-        assert!(hint("no leader").contains("majority"));
+        let hint = |cause| hint_for(&Error::Unavailable { message: String::new(), cause }).unwrap();
+        assert!(hint(UnavailableCause::Overloaded).contains("busy"));
+        assert!(hint(UnavailableCause::Other).contains("majority"));
     }
 
     #[test]

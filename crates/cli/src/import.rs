@@ -241,9 +241,11 @@ impl Batch {
 /// Which operation of a batch the cluster refuses by its place, and with what words.
 /// Of such a batch nothing was carried out.
 fn refused(error: &Error) -> Option<(usize, String)> {
-    let Error::Api { message, .. } = error else { return None };
-    let (index, what) = message.strip_prefix("operations[")?.split_once(']')?;
-    Some((index.parse().ok()?, what.trim_start_matches(['.', ':', ' ']).to_owned()))
+    let Error::Api { message, details, .. } = error else { return None };
+    let index = details.get("operation")?.as_u64()?;
+    // The user knows the line number and not the index in the batch.
+    let what = message.strip_prefix(&format!("operations[{index}]")).unwrap_or(message);
+    Some((index.try_into().ok()?, what.trim_start_matches(['.', ':', ' ']).to_owned()))
 }
 
 /// The same refusal in other words.

@@ -111,7 +111,7 @@ fn date_ms(text: &str) -> Option<u64> {
     let text = text.strip_suffix("UTC").unwrap_or(text).trim_end();
     let text = text.replace(" +", "+").replace(" -", "-").replace(" Z", "Z");
     let time = if text.ends_with(']') {
-        PARSER.parse_zoned(&text).map(|time| time.timestamp())
+        PARSER.parse_zoned_datetime(&text).map(|time| time.timestamp())
     } else {
         PARSER.parse_timestamp(&text).or_else(|_| Offset::UTC.to_timestamp(PARSER.parse_datetime(&text)?))
     };

@@ -280,14 +280,7 @@ fn from_members(members: Members) -> Overview {
 
 fn from_member(member: Member) -> Node {
     let seen = member.status.map(from_status).unwrap_or_default();
-    let error = match member.error {
-        None if !member.reachable => Some("it does not answer".to_owned()),
-        // Its name and address are told already.
-        Some(error) => {
-            Some(error.split_once(" can't be reached: ").map_or(error.clone(), |(_, why)| why.to_owned()))
-        }
-        None => None,
-    };
+    let error = member.error.or_else(|| (!member.reachable).then(|| "it does not answer".to_owned()));
     Node {
         id: Some(member.id),
         role: if seen.role.is_empty() { member.role.name().to_owned() } else { seen.role },

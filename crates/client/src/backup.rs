@@ -117,9 +117,8 @@ impl Backup {
     /// `Unavailable` if it breaks off: nobody sends the rest, and it has to be asked for anew.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let endpoint = &self.stream.endpoint;
-        let broken_off = |why: String| Error::Unavailable {
-            message: format!("the backup from {endpoint} broke off: {why}"),
-        };
+        let broken_off =
+            |why: String| Error::unavailable(format!("the backup from {endpoint} broke off: {why}"));
         match tokio::time::timeout(LONGEST_SILENCE, self.stream.response.chunk()).await {
             Ok(Ok(piece)) => Ok(piece),
             Ok(Err(error)) => Err(broken_off(root_cause(&error))),

@@ -606,8 +606,7 @@ fn failed<T>(call: &Call, endpoint: &Endpoint, limit: Duration, error: &reqwest:
         return silent(call, endpoint, limit);
     }
     let what = format!("the connection to {name} broke: {}", root_cause(error));
-    let error =
-        if call.effect.changes_something() { unknown(&what) } else { Error::Unavailable { message: what } };
+    let error = if call.effect.changes_something() { unknown(&what) } else { Error::unavailable(what) };
     Attempt::Lost { error, retry_after: None }
 }
 
@@ -646,7 +645,10 @@ fn refused<T>(
         // Many proxies and services send the same JSON, and their 404 does not mean that a key is absent.
         Ok(_) if status == StatusCode::NOT_FOUND && !headers.contains_key(ERROR_CODE) => None,
         Ok(ErrorBody { error }) => Some((status.as_u16(), error)),
-        Err(_) if call.path.starts_with("/v3/") => etcd_error::read(body, call.effect.changes_something()),
+        Err(_) if call.path.starts_with("/v3/") => {
+            let own_code = headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
+            etcd_error::read(body, own_code, call.effect.changes_something())
+        }
         Err(_) => None,
     };
     let Some((status, parts)) = told else {
@@ -684,7 +686,7 @@ fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Dur
         "not_leader" | "unavailable" | "overloaded" | "user_overloaded" => {
             let retry_after =
                 if parts.details.contains_key("no_cluster") { Some(NEVER) } else { retry_after };
-            Attempt::Refused { error: Error::Unavailable { message }, retry_after }
+            Attempt::Refused { error: parts.unavailable(), retry_after }
         }
         "condition_failed" => Attempt::Final(Error::ConditionFailed {
             mod_revision: parts.integer("mod_revision"),

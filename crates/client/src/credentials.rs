@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn a_user_who_only_looks_never_shows_the_secret() {
         let body = br#"{"code":7,"message":"this call needs the cluster secret"}"#;
-        let (status, parts) = crate::etcd_error::read(body, true).unwrap();
+        let (status, parts) = crate::etcd_error::read(body, Some(UNAUTHORIZED), true).unwrap();
         let asked = parts.refusal(status);
         let shown = |is_change| credentials(true, true).after(Field::Oversight, is_change, &asked).is_some();
         assert_eq!([shown(true), shown(false)], [true, false]);

@@ -58,6 +58,8 @@ pub enum Error {
     Unavailable {
         /// The last node's words.
         message: String,
+        /// Why that node could not serve the request.
+        cause: UnavailableCause,
     },
     /// No endpoint could be reached. The call was not carried out.
     #[error("{message}")]
@@ -112,7 +114,23 @@ pub enum Error {
     },
 }
 
+/// The cause of an [`Error::Unavailable`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnavailableCause {
+    /// Admission control rejected the request.
+    Overloaded,
+    /// The node has no cluster, or its Raft log is corrupt. The message says what an operator can do.
+    NeedsOperator,
+    /// Any other cause, such as a lost quorum or a broken connection.
+    Other,
+}
+
 impl Error {
+    /// Creates an [`Error::Unavailable`] that the client detected itself.
+    pub(crate) fn unavailable(message: String) -> Self {
+        Self::Unavailable { message, cause: UnavailableCause::Other }
+    }
+
     /// The error of a write that may have happened.
     pub(crate) fn unknown(message: String) -> Self {
         Self::OutcomeUnknown { message, idempotency_key: None }
@@ -175,6 +193,18 @@ impl ErrorParts {
             PERMISSION_DENIED => Error::PermissionDenied { message },
             _ => Error::Api { status, code, message, details },
         }
+    }
+
+    /// Converts the response into an [`Error::Unavailable`].
+    pub(crate) fn unavailable(self) -> Error {
+        let cause = if matches!(self.code.as_str(), "overloaded" | "user_overloaded") {
+            UnavailableCause::Overloaded
+        } else if self.details.contains_key("no_cluster") || self.details.contains_key("corrupt_log") {
+            UnavailableCause::NeedsOperator
+        } else {
+            UnavailableCause::Other
+        };
+        Error::Unavailable { message: self.message, cause }
     }
 
     pub(crate) fn integer(&self, name: &str) -> i64 {

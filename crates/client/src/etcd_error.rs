@@ -85,12 +85,6 @@ const KNOWN: [Known; 24] = [
 
 const NOT_SERVED: &str = "this node does not know users and roles";
 
-/// The part of a message by which a call is refused for the sake of others.
-const REFUSED: &str = "; it was not carried out, try again in ";
-
-/// The beginning of a message by which a call is refused for want of the cluster's secret.
-const NEEDS_SECRET: &str = "this call needs the cluster secret";
-
 /// gRPC's numbers.
 const DEADLINE_EXCEEDED: i32 = 4;
 const RESOURCE_EXHAUSTED: i32 = 8;
@@ -102,16 +96,17 @@ const CALLERS_FAULT: [i32; 3] = [3, 9, 11];
 /// Reads an error; `None` if the body holds none.
 ///
 /// `changes` tells whether the call changes something: a time-out then leaves open what happened.
-pub(crate) fn read(body: &[u8], changes: bool) -> Option<(u16, ErrorParts)> {
+/// `own_code` is Kvorum's error code, which a response header carries for errors that etcd does not have.
+pub(crate) fn read(body: &[u8], own_code: Option<&str>, changes: bool) -> Option<(u16, ErrorParts)> {
     let EtcdErrorBody { code, message } = serde_json::from_slice(body).ok()?;
     let said = message.strip_prefix(PREFIX).unwrap_or(&message);
     let (status, code, message) = match KNOWN.iter().find(|(known, ..)| *known == said) {
         Some((_, status, code, clearer)) => (*status, *code, clearer.unwrap_or(said)),
         None if code == UNIMPLEMENTED => (404, "not_served", NOT_SERVED),
         None if code == ABORTED => (409, STALE_STAMP, said),
-        None if said.starts_with(NEEDS_SECRET) => (401, UNAUTHORIZED, said),
+        None if own_code == Some(UNAUTHORIZED) => (401, UNAUTHORIZED, said),
         None if CALLERS_FAULT.contains(&code) => (400, "invalid_request", said),
-        None if code == RESOURCE_EXHAUSTED && said.contains(REFUSED) => (429, "overloaded", said),
+        None if matches!(own_code, Some("overloaded" | "user_overloaded")) => (429, "overloaded", said),
         None if code == RESOURCE_EXHAUSTED => (413, "too_large", said),
         None if [DEADLINE_EXCEEDED, UNAVAILABLE].contains(&code) => {
             (504, if changes { "outcome_unknown" } else { "timeout" }, said)
@@ -141,20 +136,16 @@ mod tests {
             (14, "etcdserver: request timed out", true, (504, "outcome_unknown")),
             (14, "etcdserver: request timed out", false, (504, "timeout")),
             (8, "etcdserver: there are too many users", true, (413, "too_large")),
-            (
-                8,
-                "etcdserver: the user \"ci\" calls too often; it was not carried out, try again in 1 s",
-                true,
-                (429, "overloaded"),
-            ),
             (10, "etcdserver: the stamp is too old", true, (409, "stale_stamp")),
             (12, "unknown method UserAdd", true, (404, "not_served")),
             (13, "etcdserver: a disk is gone", true, (500, "internal")),
         ] {
             let body = serde_json::json!({ "error": message, "code": code, "message": message });
-            let (status, parts) = read(body.to_string().as_bytes(), changes).unwrap();
+            let (status, parts) = read(body.to_string().as_bytes(), None, changes).unwrap();
             assert_eq!((status, parts.code.as_str()), expected, "{message}");
         }
-        assert!(read(b"<html>", true).is_none());
+        assert!(read(b"<html>", None, true).is_none());
+        let (status, parts) = read(br#"{"code":8,"message":"any"}"#, Some("user_overloaded"), true).unwrap();
+        assert_eq!((status, parts.code.as_str()), (429, "overloaded"));
     }
 }

@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn trouble() -> Error {
-        Error::Unavailable { message: "no leader".to_owned() }
+        Error::unavailable("no leader".to_owned())
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub use changes::{ChangedKeys, Changes, ChangesOptions};
 pub use cluster::{LogId, Member, MemberRole, Members, NodeRole, NodeStatus, Opening, Snapshot, VersionInfo};
 pub use compact::Compacted;
 pub use config_check::{BackupFault, ConfigCheck, Mismatch, SettingValue};
-pub use error::Error;
+pub use error::{Error, UnavailableCause};
 pub use history::{Agreement, History, HistoryOptions, KeyVersion};
 pub use item::{Item, insert_bytes};
 pub use keep_alive::KeepAlive;

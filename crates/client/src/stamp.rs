@@ -87,7 +87,7 @@ impl Client {
              idempotency_ttl_ms is longer than a write takes",
             endpoint.authority()
         );
-        Attempt::Refused { error: Error::Unavailable { message }, retry_after: None }
+        Attempt::Refused { error: Error::unavailable(message), retry_after: None }
     }
 
     /// Asks `endpoint` for a stamp; `None` if it rejects the request or its response has none.
@@ -106,7 +106,7 @@ impl Client {
             Attempt::Final(_) => None,
             // To the caller of a write, a timeout would mean that the operation is still running.
             Attempt::Lost { error: Error::Timeout { message, .. }, retry_after } => {
-                return Err((Error::Unavailable { message }, retry_after));
+                return Err((Error::unavailable(message), retry_after));
             }
             Attempt::Refused { error, retry_after } | Attempt::Lost { error, retry_after } => {
                 return Err((error, retry_after));

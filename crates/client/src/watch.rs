@@ -382,7 +382,7 @@ impl Connection {
                 Err(error) => return Err(strange(&self.stream.endpoint, error.to_string())),
             }
             let endpoint = &self.stream.endpoint;
-            let unavailable = |message: String| Error::Unavailable { message };
+            let unavailable = Error::unavailable;
             self.piece = match tokio::time::timeout(LONGEST_SILENCE, self.stream.response.chunk()).await {
                 Ok(Ok(Some(piece))) => piece,
                 Ok(Ok(None)) => return Err(unavailable(format!("{endpoint} has ended the watch"))),
@@ -402,9 +402,7 @@ impl Connection {
 fn last_words(message: &Message, endpoint: &str) -> Result<Error, Error> {
     let ErrorBody { error: parts } = decode(message, endpoint)?;
     match parts.code.as_str() {
-        "unavailable" | "not_leader" | "overloaded" | "timeout" | "internal" => {
-            Ok(Error::Unavailable { message: parts.message })
-        }
+        "unavailable" | "not_leader" | "overloaded" | "timeout" | "internal" => Ok(parts.unavailable()),
         code => {
             let status = if code == "compacted" { 410 } else { 400 };
             Err(parts.refusal(status))

@@ -4,6 +4,7 @@
 //! after the same prefix. A failure of a write that may have been carried out is never told in words
 //! that make clients try again by themselves.
 
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use crate::access::AccessRefusal;
@@ -36,7 +37,8 @@ pub(super) fn of(error: &Error) -> Status {
             (Code::InvalidArgument, "etcdserver: too many operations in txn request")
         }
         Error::DeletionTooLarge { .. } => {
-            (Code::ResourceExhausted, "etcdserver: too much to delete at once; delete smaller ranges")
+            let message = "etcdserver: too much to delete at once; delete smaller ranges";
+            return with_error_code(Status::resource_exhausted(message), error);
         }
         Error::ScanTooLarge { .. } | Error::AnswerTooLarge { .. } | Error::QuotaExceeded { .. } => {
             return ours(Code::ResourceExhausted, error);
@@ -119,7 +121,13 @@ pub(super) fn empty_turn_key() -> Status {
 /// A failure that etcd does not know.
 fn ours(code: Code, error: &Error) -> Status {
     let message: String = error.to_string().chars().take(MAX_MESSAGE_CHARS).collect();
-    Status::new(code, format!("etcdserver: {message}"))
+    with_error_code(Status::new(code, format!("etcdserver: {message}")), error)
+}
+
+/// Adds the stable code of `error` to the metadata, so that clients need not match the message.
+fn with_error_code(mut status: Status, error: &Error) -> Status {
+    status.metadata_mut().insert("kvorum-error", MetadataValue::from_static(error.code()));
+    status
 }
 
 pub(super) fn request_too_large() -> Status {

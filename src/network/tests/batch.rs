@@ -86,21 +86,21 @@ fn a_mistake_anywhere_changes_nothing() {
         ),
     ] {
         let answer = t.call("POST", "/v1/batch", &batch(&json!([good(), bad])));
-        answer.error(400, "invalid_request");
+        assert_eq!(answer.error(400, "invalid_request"), json!({"operation": 1}));
         assert!(answer.message().starts_with(expected), "{}", answer.message());
     }
     for (bad, details) in [
         (
             json!({"put": {"key": "k".repeat(65), "value": ""}}),
-            json!({"what": "the key", "size": 65, "limit": 64, "option": "max_key_bytes"}),
+            json!({"operation": 1, "what": "the key", "size": 65, "limit": 64, "option": "max_key_bytes"}),
         ),
         (
             json!({"delete": {"start": "k", "end": "l".repeat(66)}}),
-            json!({"what": "the key", "size": 66, "limit": 64, "option": "max_key_bytes"}),
+            json!({"operation": 1, "what": "the key", "size": 66, "limit": 64, "option": "max_key_bytes"}),
         ),
         (
             json!({"put": {"key": "k", "value": "v".repeat(262_145)}}),
-            json!({"what": "the value", "size": 262_145, "limit": 262_144, "option": "max_value_bytes"}),
+            json!({"operation": 1, "what": "the value", "size": 262_145, "limit": 262_144, "option": "max_value_bytes"}),
         ),
     ] {
         let answer = t.call("POST", "/v1/batch", &batch(&json!([good(), bad])));

@@ -50,7 +50,7 @@ pub(in crate::store) struct Shared {
     pub(super) damage: Damage,
     pub(in crate::store) fatal: FatalHook,
     db: RwLock<Option<LogDb>>,
-    failure: OnceLock<String>,
+    failure: OnceLock<StorageError>,
     pub(super) closed: AtomicBool,
     pub(super) options: LogOptions,
 }
@@ -100,7 +100,7 @@ impl Shared {
 
     /// Refuses work after a failure.
     pub(in crate::store) fn check_poison(&self) -> Result<(), StorageError> {
-        self.failure.get().map_or(Ok(()), |reason| Err(StorageError::Poisoned(reason.clone())))
+        self.failure.get().map_or(Ok(()), |first| Err(StorageError::Poisoned(Box::new(first.clone()))))
     }
 
     pub(super) fn check(&self) -> Result<(), StorageError> {
@@ -110,7 +110,7 @@ impl Shared {
 
     /// Remembers a failure; says whether it is the first one.
     pub(in crate::store) fn poison(&self, error: &StorageError) -> bool {
-        self.failure.set(error.to_string()).is_ok()
+        self.failure.set(error.clone()).is_ok()
     }
 
     /// Closes the database once nobody reads it.

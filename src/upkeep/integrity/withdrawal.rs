@@ -77,7 +77,11 @@ impl Integrity {
         let is_last = is_legible && (self.is_alone(&roster) || self.is_needed(&roster).await);
         let was_last = soundness.note_last(is_last);
         if !is_last && (is_news || was_last) {
-            tracing::error!(damage, "this node's data is damaged; it serves no clients from now on");
+            tracing::error!(
+                event = "storage_corrupt",
+                damage,
+                "this node's data is damaged; it serves no clients from now on"
+            );
             // The clients go on elsewhere; one that does not take the message is not waited for.
             let _ = tokio::time::timeout(PATIENCE, self.watch.stop()).await;
         }

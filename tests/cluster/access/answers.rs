@@ -2,6 +2,7 @@
 //! log in again, or give up, by exactly these.
 
 use futures_util::future::join_all;
+use kvorum::config::Millis;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -329,7 +330,8 @@ async fn mistakes_in_the_kind_of_tokens_end_the_start_as_in_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_strangers_are_told_at_once_and_nobody_logs_in() {
-    let mut cluster = fast().options(|options| options.request_timeout_ms = Some(3_000)).form(2).await;
+    let mut cluster =
+        fast().options(|options| options.request_timeout_ms = Some(Millis(3_000))).form(2).await;
     let callers = guard(&cluster).await;
     cluster.node(2).kill();
     let as_bob = [("authorization", callers.bob.as_str())];

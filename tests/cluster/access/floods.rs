@@ -7,6 +7,7 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{join_all, select_all};
+use kvorum::config::Millis;
 use kvorum_etcd_proto::etcdserverpb::PutRequest;
 use kvorum_etcd_proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
@@ -238,7 +239,7 @@ async fn where_everybody_may_call_idle_connections_of_either_port_make_room_at_o
 async fn an_upload_that_stalls_counts_against_its_users_limit() {
     let cluster = fast().options(|options| {
         options.max_user_inflight_requests = Some(1);
-        options.request_timeout_ms = Some(60_000);
+        options.request_timeout_ms = Some(Millis(60_000));
     });
     let cluster = cluster.form(1).await;
     let (callers, [http, etcd]) = (guard(&cluster).await, ports(&cluster).await);

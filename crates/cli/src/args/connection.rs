@@ -285,7 +285,7 @@ impl ConnectionArgs {
             {
                 failure.hint(format!("log in again with `kvorum login {}`", quoted(name)))
             }
-            ("unreachable", Some(Saved { name, .. })) if failure.hint_names("kvorum local") => {
+            ("unreachable", Some(Saved { name, .. })) if failure.has_not_running_hint() => {
                 failure.hint(format!("is the cluster {name} running? `kvorum login --list` shows all"))
             }
             _ => failure,

@@ -127,16 +127,20 @@ async fn an_import_that_fails_says_where_it_stopped_and_how_to_go_on() {
     assert_eq!(captured.err(), expected);
 }
 
-fn refusal(message: &str) -> Step {
-    let error = json!({ "code": "invalid_request", "message": message, "details": {} });
+fn refusal(message: &str, operation: Option<u64>) -> Step {
+    let error =
+        json!({ "code": "invalid_request", "message": message, "details": { "operation": operation } });
     Step::reply(400, json!({ "error": error }).to_string())
 }
 
 #[tokio::test]
 async fn a_key_that_is_refused_is_named_by_its_line_and_those_before_it_are_imported() {
     for (refusal, said) in [
-        (refusal("operations[1].put.key is empty"), "line 1003: put.key is empty"),
-        (refusal("operations[1].put: the value is too large"), "line 1003: put: the value is too large"),
+        (refusal("operations[1].put.key is empty", Some(1)), "line 1003: put.key is empty"),
+        (
+            refusal("operations[1].put: the value is too large", Some(1)),
+            "line 1003: put: the value is too large",
+        ),
     ] {
         let (node, batches) = node(move |number| (number == 2).then(|| refusal.clone())).await;
         let input = format!("{}\n{}", lines(1_001), lines(3));
@@ -153,8 +157,10 @@ async fn a_key_that_is_refused_is_named_by_its_line_and_those_before_it_are_impo
 
 #[tokio::test]
 async fn a_refusal_without_a_place_stops_before_the_whole_batch() {
-    for message in ["operations is too long", "operations[9].put.key is empty", "operations[x] is strange"] {
-        let (node, batches) = node(move |_| Some(refusal(message))).await;
+    for (message, operation) in
+        [("operations is too long", None), ("operations[9].put.key is empty", Some(9))]
+    {
+        let (node, batches) = node(move |_| Some(refusal(message, operation))).await;
         let (_, captured) = import(&node, &lines(3), &["-"]).await;
         let said = captured.err();
         assert!(said.contains(message) && said.contains("stopped at line 1: 0 keys"), "{said}");

@@ -187,7 +187,10 @@ async fn the_secret_is_shown_when_a_node_asks_for_it_and_never_for_a_wrong_passw
     {
         let node = Scripted::start(move |request| match request.header("authorization") {
             Some("Bearer hush") => Step::reply(200, "{}"),
-            _ => Step::reply(403, json!({ "code": code, "message": message }).to_string()),
+            _ => {
+                let reply = Step::reply(403, json!({ "code": code, "message": message }).to_string());
+                if code == 7 { reply.with("x-kvorum-error", "unauthorized") } else { reply }
+            }
         })
         .await;
         let builder = Client::builder().endpoints([node.addr()]).cluster_secret("hush");

@@ -50,7 +50,13 @@ pub(super) fn with_body(status: StatusCode, body: Body) -> Response<Body> {
 pub fn failed(status: &Status) -> Response<Body> {
     let message = status.message();
     let body = ErrorBody { error: message, message, code: status.code().into() };
-    json(http_status(status.code()), written(&body))
+    let mut response = json(http_status(status.code()), written(&body));
+    // The body must stay as etcd writes it, so Kvorum's own error code goes into a header.
+    let code = status.metadata().get("kvorum-error").and_then(|code| code.as_bytes().try_into().ok());
+    if let Some(code) = code {
+        response.headers_mut().insert("x-kvorum-error", code);
+    }
+    response
 }
 
 /// The answer to a stream that failed before it began.

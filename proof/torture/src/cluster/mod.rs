@@ -186,6 +186,13 @@ impl Cluster {
         self.http.get(node.direct(), "/v1/status", STATUS_LIMIT).await?.parse()
     }
 
+    /// Returns whether node `id` runs but rejects requests because its Raft log is corrupt.
+    pub(crate) async fn reports_corrupt_log(&self, id: NodeId) -> bool {
+        let Some(node) = self.nodes.get(&id).filter(|node| node.is_responsive()) else { return false };
+        let response = self.http.get(node.direct(), "/v1/status", STATUS_LIMIT).await;
+        response.is_ok_and(|response| response.json().pointer("/error/details/corrupt_log").is_some())
+    }
+
     /// The status that each node tells of itself.
     pub async fn statuses(&self) -> BTreeMap<NodeId, Result<Status, String>> {
         let asked = self.nodes.keys().map(|id| async { (*id, self.status(*id).await) });

@@ -34,6 +34,9 @@ use super::settings::Settings;
 use super::system::{self, Journal};
 use crate::history::NodeId;
 
+/// Separates the runs of a node in its log. The number of the run follows.
+const START_MARKER: &str = "harness_start=";
+
 /// How long a node may take to stop when it is told to.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 /// How long to wait before a node that ended by itself is started again.
@@ -174,7 +177,7 @@ impl Node {
     pub(crate) fn start(&mut self) -> Result<()> {
         self.open_disk()?;
         self.starts += 1;
-        self.note(&format!("start {}", self.starts))?;
+        self.note(&format!("{START_MARKER}{}", self.starts))?;
         let child = self.command().stdout(Stdio::null()).stderr(self.open_log()?).spawn();
         let child = child.with_context(|| format!("starting {}", self.settings.binary.display()))?;
         let pid = child.id().to_string();

@@ -310,7 +310,7 @@ impl Ongoing {
         }
         let status = match cluster.status(id).await {
             Ok(status) => status,
-            Err(error) if error.contains("because its log is damaged") => {
+            Err(_) if cluster.reports_corrupt_log(id).await => {
                 self.notes.push("it waits until the others can do without it".to_owned());
                 return Done::Yes;
             }

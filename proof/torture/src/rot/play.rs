@@ -371,9 +371,8 @@ impl<'c> Play<'c> {
 
     /// Damage must stay where it struck, also if it is mended elsewhere.
     fn look_for_spread(&mut self) {
-        let signs = ["this node's data is damaged (", "this node's data is damaged;"];
         for node in self.cluster.nodes().filter(|node| node.damage.is_none()) {
-            if let Some(line) = node.log().lines().find(|line| signs.iter().any(|sign| line.contains(sign))) {
+            if let Some(line) = node.log().lines().find(|line| line.contains(r#"event="storage_corrupt""#)) {
                 let text = format!("node {}, on which no bit flipped, has damage: {line}", node.id);
                 self.account.broken.push(text);
             }

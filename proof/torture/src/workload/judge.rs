@@ -45,6 +45,12 @@ const REFUSALS: [&str; 26] = [
 /// How the reason of what was never sent begins.
 pub(super) const NOT_SENT: &str = "not sent: ";
 
+/// The prefix of the reason for a response that the API does not allow.
+pub(super) const MALFORMED: &str = "malformed ";
+
+/// The gRPC metadata with Kvorum's error code, on errors that etcd does not have.
+const ERROR_CODE: &str = "kvorum-error";
+
 /// The longest text that is remembered of what was told.
 const LONGEST: usize = 200;
 
@@ -109,10 +115,11 @@ pub(super) fn status(call: &Call, status: &Status) -> Outcome {
             Code::ResourceExhausted => {
                 matches!(
                     message,
-                    "etcdserver: too many requests"
-                        | "etcdserver: mvcc: database space exceeded"
-                        | "etcdserver: too much to delete at once; delete smaller ranges"
-                ) || message.contains("; it was not carried out, try again in ")
+                    "etcdserver: too many requests" | "etcdserver: mvcc: database space exceeded"
+                ) || matches!(
+                    status.metadata().get(ERROR_CODE).and_then(|code| code.to_str().ok()),
+                    Some("overloaded" | "user_overloaded" | "deletion_too_large")
+                )
             }
             Code::DataLoss => message == "etcdserver: corrupt cluster",
             Code::Ok
@@ -210,11 +217,16 @@ mod tests {
     #[test]
     fn only_documented_refusals_over_grpc_are_certain() {
         let judged = |call: &Call, answer: Status| is_failed(&status(call, &answer));
+        let exhausted = |code: &str| {
+            let mut status = Status::resource_exhausted("etcdserver: any text");
+            status.metadata_mut().insert(ERROR_CODE, code.parse().unwrap());
+            status
+        };
         for answer in [
             Status::unavailable("etcdserver: no leader"),
             Status::resource_exhausted("etcdserver: too many requests"),
-            Status::resource_exhausted("etcdserver: too much to delete at once; delete smaller ranges"),
-            Status::resource_exhausted("etcdserver: it is late; it was not carried out, try again in 1 s"),
+            exhausted("deletion_too_large"),
+            exhausted("overloaded"),
             Status::invalid_argument("etcdserver: duplicate key given in txn request"),
             Status::not_found("etcdserver: requested lease not found"),
             Status::out_of_range("etcdserver: mvcc: required revision has been compacted"),
@@ -231,7 +243,7 @@ mod tests {
             Status::internal("etcdserver: node 1 failed: x"),
             Status::unknown("h2 protocol error"),
             Status::data_loss("etcdserver: the write was carried out at revision 3"),
-            Status::resource_exhausted("etcdserver: the answer would be larger"),
+            exhausted("answer_too_large"),
             Status::resource_exhausted("message too large"),
         ] {
             assert!(!judged(&write(), answer.clone()), "{answer}");

@@ -264,7 +264,7 @@ fn strange_answers(recorded: &Recorded) -> Vec<String> {
         notes.filter_map(|note| if let WatchNote::Lost { reason, .. } = note { Some(reason) } else { None });
     // Malformed requests are none of what clients send, so being told of one is strange, too.
     let is_strange = |reason: &&String| {
-        ["strange ", "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))
+        [judge::MALFORMED, "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))
     };
     let mut counts = BTreeMap::<&String, u64>::new();
     for reason in answers.chain(notes).filter(is_strange) {

@@ -105,7 +105,7 @@ pub(super) async fn call(channel: Calls, call: &Call, form: Form, limit: Duratio
     };
     match timeout(limit, answer).await {
         Ok(Ok(Some(outcome))) => outcome,
-        Ok(Ok(None)) => judge::unknown("strange answer over gRPC"),
+        Ok(Ok(None)) => judge::unknown(format!("{}response over gRPC", judge::MALFORMED)),
         Ok(Err(status)) => judge::status(call, &status),
         Err(_) => judge::unknown(format!("no answer within {limit:?}")),
     }

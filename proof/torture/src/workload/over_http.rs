@@ -140,7 +140,7 @@ pub(super) fn outcome(call: &Call, route: Route, answer: &Answer) -> Outcome {
     told.unwrap_or_else(|| {
         if (200..300).contains(&answer.status) {
             let text = answer.text();
-            judge::unknown(format!("strange answer {} {text}", answer.status))
+            judge::unknown(format!("{}response {} {text}", judge::MALFORMED, answer.status))
         } else {
             judge::refusal(call, answer)
         }

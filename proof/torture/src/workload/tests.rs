@@ -96,8 +96,8 @@ fn answers_that_none_may_get_are_named() {
         outcome: Outcome::Unknown { reason: reason.to_owned() },
     };
     let reasons =
-        ["504 outcome_unknown", "strange answer 200 {}", "400 invalid_request", "400 invalid_request"];
-    let lost = WatchNote::Lost { at: 1, reason: "strange event over gRPC".to_owned() };
+        ["504 outcome_unknown", "malformed response 200 {}", "400 invalid_request", "400 invalid_request"];
+    let lost = WatchNote::Lost { at: 1, reason: "malformed event over gRPC".to_owned() };
     let watch = WatchLog::new(1, Way::Grpc, String::new(), vec![lost]);
     let recorded = Recorded {
         operations: reasons.into_iter().map(operation).collect(),

@@ -3,13 +3,16 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
-use super::{Node, end_of_log};
+use super::{Node, START_MARKER, end_of_log};
 
-/// The end of the last line of a process that becomes another one.
-const AGAIN: &str = "starting again";
+/// The log field of a node that is about to restart by `exec`.
+const AGAIN: &str = r#"event="restarting""#;
 
-/// Part of the first line that a node logs.
-const FIRST: &str = "may be open";
+/// The log field of the first line that a node logs.
+const FIRST: &str = r#"event="file_limit""#;
+
+/// The log field of a node that exits because it cannot bind an address.
+const LISTEN_FAILED: &str = r#"event="listen_failed""#;
 
 /// How a node's process ended by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +34,7 @@ impl Node {
         let was_killed_by_it = status.signal() == Some(libc::SIGTERM) && !self.listens_for_signals();
         if was_stopping && (status.success() || was_killed_by_it) {
             End::Stopped
-        } else if failed && self.last_line().contains("can't listen on") {
+        } else if failed && self.last_line().contains(LISTEN_FAILED) {
             End::PortTaken
         } else if failed && (self.met_disk_faults || self.is_power_off) {
             End::Allowed("its disk failed".to_owned())
@@ -52,7 +55,7 @@ impl Node {
     /// one may still log.
     fn listens_for_signals(&self) -> bool {
         let log = self.log();
-        let run = log.rsplit("--- harness: start").next().unwrap_or_default();
+        let run = log.rsplit(START_MARKER).next().unwrap_or_default();
         match run.rsplit_once(AGAIN) {
             Some((_, since)) => since.contains(FIRST),
             None => run.lines().skip(1).any(|line| !line.starts_with("---")),

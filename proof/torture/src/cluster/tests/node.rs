@@ -189,7 +189,7 @@ async fn only_who_has_said_nothing_yet_may_end_by_the_signal_itself() {
     assert!(matches!(end_of(&mut running).await, End::Problem(_)));
 
     let root = tempfile::tempdir().unwrap();
-    let mut again = node(&root, "echo starting again >&2; echo a late line >&2; exec sleep 60");
+    let mut again = node(&root, r#"echo 'event="restarting"' >&2; echo a late line >&2; exec sleep 60"#);
     start(&mut again).await;
     again.terminate().unwrap();
     assert_eq!(end_of(&mut again).await, End::Stopped);

@@ -76,7 +76,7 @@ async fn what_is_never_carried_out_is_told_with_the_last_answer() {
     let limit = Duration::from_millis(20);
     let call = |_: &Shared| Call::SeedWrite { key: "seed/a".to_owned(), value: None };
     let seen = until(&mut session, None, limit, call, is_no_space).await.unwrap_err();
-    assert!(seen.starts_with("within 20ms; the last answer was ") && seen.contains("strange"), "{seen}");
+    assert!(seen.starts_with("within 20ms; the last answer was ") && seen.contains("malformed"), "{seen}");
 }
 
 fn opened(at: Nanos, from_revision: i64) -> WatchNote {

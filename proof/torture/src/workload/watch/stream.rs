@@ -257,7 +257,7 @@ fn of_grpc(message: &pb::WatchResponse) -> Told {
     }
     let events: Option<Vec<_>> = message.events.iter().map(event_of_grpc).collect();
     events.map_or_else(
-        || Told::Ended("strange event over gRPC".to_owned()),
+        || Told::Ended(format!("{}event over gRPC", judge::MALFORMED)),
         |events| Told::Events(revision, events),
     )
 }
@@ -288,7 +288,7 @@ fn of_http(message: &Message) -> Told {
         ("error", None) => Some(error(200, &data)),
         _ => None,
     };
-    told.unwrap_or_else(|| Told::Ended(format!("strange message {message:?}")))
+    told.unwrap_or_else(|| Told::Ended(format!("{}message {message:?}", judge::MALFORMED)))
 }
 
 /// The events of one revision.
@@ -351,7 +351,7 @@ mod tests {
         );
         assert_eq!((events[1].key.as_str(), events[1].mod_revision, &events[1].record), ("reg/b", 9, &None));
         assert_eq!(stream.next().await, Told::Progress(12));
-        assert!(matches!(stream.next().await, Told::Ended(reason) if reason.starts_with("strange message")));
+        assert!(matches!(stream.next().await, Told::Ended(reason) if reason.starts_with(judge::MALFORMED)));
         assert_eq!(stream.next().await, Told::Compacted(40));
         assert!(matches!(stream.next().await, Told::Ended(_)));
         let request = &server.requests()[0];
