@@ -176,12 +176,12 @@ PROGRAMS=(
     'put|1|--workload put'
     'linearizable read|256|--workload get'
     'linearizable read|1|--workload get'
-    'create by a transaction, 1 KiB|64|calls create --value-size 1024'
-    'update by a transaction, 1 KiB|64|calls update --value-size 1024'
-    'page of 500 keys|8|calls page'
-    'put that 200 watchers are told of|16|calls watched-put'
-    'renewal of a lease|256|calls renew'
-    'lock and unlock|64|calls lock'
+    'create by a transaction, 1 KiB|64|requests create --value-size 1024'
+    'update by a transaction, 1 KiB|64|requests update --value-size 1024'
+    'page of 500 keys|8|requests page'
+    'put that 200 watchers are told of|16|requests watched-put'
+    'renewal of a lease|256|requests renew'
+    'lock and unlock|64|requests lock'
     'put of 64 KiB|32|--workload put --value-size 65536 --keys 2000'
 )
 measure_programs() {
@@ -189,7 +189,7 @@ measure_programs() {
     rates "$1-load.json" 256 --workload load --timeout 60
     for row in "${!PROGRAMS[@]}"; do
         IFS='|' read -r _ clients words <<<"${PROGRAMS[row]}"
-        [[ $words == calls* ]] || words+=' --api grpc --interval 0'
+        [[ $words == requests* ]] || words+=' --api grpc --interval 0'
         [[ $words == *--keys* ]] || words+=" --keys $KEYS"
         [[ $words == *--value-size* ]] || words+=" --value-size $VALUE_SIZE"
         # shellcheck disable=SC2086  # several arguments

@@ -65,7 +65,7 @@ make_backups() {
     "$BINARY" backup create "$WORK/kv.backup" --endpoints "$(http 1)" >&2
     # From now on: so the archive begins with a copy of everything, of which it gets one a day.
     stop_node 1 TERM
-    NODE_OPTIONS=(--backup-to "$WORK/archive" --backup-interval-seconds 1)
+    NODE_OPTIONS=(--archive-url "$WORK/archive" --archive-interval-seconds 1)
     start_node 1
     until_true 120 'the node is ready again' ready 1
     until_true 3600 'the archive has everything' archived "$(field 1 revision)"

@@ -12,7 +12,7 @@ const LOGIN = 90_000;
 // OWN are the reads that a node can answer from its own data. While it does, a majority is looked for every MAJORITY.
 const [OWN, MAJORITY] = [/^\/v1\/(kv|txn|history|changes|leases|auth)\b/, 3_000];
 // The cluster remembers these errors under the idempotency key, so they also hold for a lost attempt.
-const REMEMBERED = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'answer_lost'];
+const REMEMBERED = ['condition_failed', 'lease_not_found', 'key_not_found', 'compacted', 'future_revision', 'response_unavailable'];
 
 export const session = {
   // The origin of the page, and the id of its node once that is known.
@@ -357,9 +357,9 @@ export function rangeOf({ key_base64: key, start_base64: first = '', end_base64:
 
 // readable gives the ranges that the user may read, or null if that is everything.
 export async function readable(signal) {
-  const { data } = await get('/v1/auth/rules', { signal });
+  const { data } = await get('/v1/auth/policy', { signal });
   if (!data || data.all) return null;
-  const ranges = Object.values(data.roles).flat().filter(({ right }) => right !== 'write').map(rangeOf);
+  const ranges = Object.values(data.roles).flat().filter(({ permission }) => permission !== 'write').map(rangeOf);
   return ranges.some(({ kind }) => kind === 'all') ? null : [...new Map(ranges.map((one) => [JSON.stringify(one), one])).values()];
 }
 

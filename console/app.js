@@ -120,7 +120,7 @@ function frame() {
 
 let login = null;
 session.ask = async ({ code }) => {
-  const isSecret = code === 'unauthorized';
+  const isSecret = code === 'invalid_cluster_secret';
   const password = { name: 'password', type: 'password', required: true, autocomplete: 'current-password' };
   const fields = isSecret ? field(t('login.secret'), password) : [
     field(t('login.name'), { name: 'name', autocomplete: 'username' }),

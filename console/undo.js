@@ -16,7 +16,7 @@ const [PAGES, PART] = [20, 40];
 // A plan of PLAN_BYTES fits into one transaction and into the storage of the tab.
 const PLAN_BYTES = 3 * 2 ** 20;
 // The checkboxes of the form, and their options in `kvorum undo`.
-const OPTIONS = { exact: '--exact', leased: '--include-leased', unleased: '--ended-leases' };
+const OPTIONS = { exact: '--exact', leased: '--include-leased', unleased: '--include-expired' };
 
 add('undo.', {
   lately: ['Recently deleted', '最近删除'],
@@ -140,14 +140,14 @@ async function revisionIn(text, signal) {
   if (/^\d+$/.test(text) && Number.isSafeInteger(Number(text))) return Number(text);
   const at = timeIn(text);
   if (!(at >= 0)) throw { message: t('undo.wrong', { text }) };
-  const answers = await Promise.all(everywhere().map((node) => get(`/v1/moments?at=${at}`, { at: node, signal })));
+  const answers = await Promise.all(everywhere().map((node) => get(`/v1/revision?at=${at}`, { at: node, signal })));
   await must(answers.find(({ ok }) => ok) ?? answers[0]);
   const said = answers.map(({ data }) => data?.revision).filter(Boolean).sort((one, other) => one - other);
   return said[said.length >> 1] ?? 0;
 }
 
 async function momentOf(revision, signal) {
-  const { data } = await get(`/v1/moments?revision=${revision}`, { signal });
+  const { data } = await get(`/v1/revision?revision=${revision}`, { signal });
   return t('revision', { revision }) + (data?.time_ms ? ` (${time(data.time_ms)})` : '');
 }
 

@@ -166,7 +166,7 @@ replace_all() {
 # The highest feature level that each release understands.
 OLD_LEVEL='' NEW_LEVEL=''
 
-understood() { asked "$1" /introduce '{}' | jq .feature_level; }
+understood() { asked "$1" /handshake '{}' | jq .feature_level; }
 
 have_level() {
     local node

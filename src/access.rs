@@ -41,7 +41,7 @@ pub const MEMBERS_KEY: &str = "members-";
 pub enum Author {
     /// Anybody: authentication was off, or no user was named.
     #[default]
-    Anyone,
+    Anonymous,
     /// Somebody who has the cluster's secret, with which all of its data could be had.
     Operator,
     /// A user.
@@ -60,7 +60,7 @@ impl Author {
     pub fn at_no_revision(self) -> Self {
         match self {
             Self::User { name, at: _ } => Self::User { name, at: 0 },
-            Self::Anyone | Self::Operator => self,
+            Self::Anonymous | Self::Operator => self,
         }
     }
 }

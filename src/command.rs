@@ -267,7 +267,7 @@ impl Write {
 pub struct Idempotency {
     /// The client's token.
     #[serde(with = "json_bytes")]
-    pub token: Bytes,
+    pub key: Bytes,
     /// The leader's clock of idempotency keys when it proposed the command, in
     /// milliseconds; zero before. Replicas take it from the log and never from their own
     /// clock.
@@ -294,7 +294,7 @@ pub struct Command {
     pub idempotency: Option<Idempotency>,
     /// Who asked for it, which all replicas judge by their rules.
     #[serde(default)]
-    pub author: Author,
+    pub principal: Author,
 }
 
 impl Command {
@@ -310,7 +310,7 @@ impl Command {
 
     /// Makes `write` happen, unconditionally.
     pub fn of(write: Write) -> Self {
-        Self { write, condition: None, idempotency: None, author: Author::Anyone }
+        Self { write, condition: None, idempotency: None, principal: Author::Anonymous }
     }
 
     /// The same command, carried out only if `condition` holds.
@@ -323,14 +323,14 @@ impl Command {
     /// The same command, asked for by `author`.
     #[must_use]
     pub fn by(mut self, author: Author) -> Self {
-        self.author = author;
+        self.principal = author;
         self
     }
 
     /// The bytes that go into the log.
     pub fn encode(&self) -> Proposal {
         let mut out = Vec::with_capacity(self.write.size_hint());
-        out.tag(self.write.traits().level).field(&self.author);
+        out.tag(self.write.traits().level).field(&self.principal);
         out.field(&self.condition).field(&self.idempotency).field(&self.write);
         Proposal(out.into())
     }
@@ -361,7 +361,7 @@ impl Encode for Write {
 impl Encode for Author {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Anyone => out.tag(0),
+            Self::Anonymous => out.tag(0),
             Self::Operator => out.tag(1),
             // The revision first, so that it can be left out where only the name counts.
             Self::User { name, at } => out.tag(2).field(at).field(name),
@@ -371,7 +371,7 @@ impl Encode for Author {
 
 fn read_author(r: &mut Reader) -> Result<Author, DecodeError> {
     match r.u8("author")? {
-        0 => Ok(Author::Anyone),
+        0 => Ok(Author::Anonymous),
         1 => Ok(Author::Operator),
         2 => {
             let at = r.u64("revision of the rules")?;
@@ -403,14 +403,14 @@ fn read_condition(r: &mut Reader) -> Result<Option<Condition>, DecodeError> {
 impl Encode for Idempotency {
     fn encode_to(&self, out: &mut Vec<u8>) {
         // The times come last, where `Proposal::proposed_at` overwrites them.
-        out.field(&self.token).field(&self.stamp).field(&self.proposed_at_ms).field(&self.expires_at_ms);
+        out.field(&self.key).field(&self.stamp).field(&self.proposed_at_ms).field(&self.expires_at_ms);
     }
 }
 
 fn read_idempotency(r: &mut Reader) -> Result<Option<Idempotency>, DecodeError> {
     r.option("idempotency", |r| {
         Ok(Idempotency {
-            token: r.bytes("idempotency token")?,
+            key: r.bytes("idempotency token")?,
             stamp: r.option("stamp", |r| r.u64("stamp"))?,
             proposed_at_ms: r.u64("proposal time")?,
             expires_at_ms: r.u64("expiry time")?,
@@ -474,7 +474,7 @@ impl Proposal {
         // What does not decode is never carried out.
         let (author, behind) = match token {
             Ok((author, _)) => (author, bytes.slice(read(&r)..)),
-            Err(_) => (Author::Anyone, Bytes::new()),
+            Err(_) => (Author::Anonymous, Bytes::new()),
         };
         let mut before = vec![self.feature_level()];
         // The auth revision may change between two attempts of the same write.
@@ -538,7 +538,7 @@ impl Proposal {
             tag => return Err(DecodeError::UnknownTag { field: "write", tag }),
         };
         r.finish()?;
-        Ok(Command { write, condition, idempotency, author })
+        Ok(Command { write, condition, idempotency, principal: author })
     }
 }
 

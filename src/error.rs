@@ -355,7 +355,7 @@ pub enum Error {
         has_no_cluster: bool,
     },
     /// Refused for the sake of others. Not carried out.
-    #[error("{reason} (bound: {}); it was not carried out, try again in {} s", bound.name(), whole_seconds(*retry_after))]
+    #[error("{reason} (limit: {}); it was not carried out, try again in {} s", bound.name(), whole_seconds(*retry_after))]
     Overloaded {
         /// The bound that refused it.
         bound: Bound,
@@ -444,7 +444,7 @@ impl Error {
             Self::Invalid(_) => "invalid_request",
             Self::TooLarge { .. } => "too_large",
             Self::NotFound(_) => "not_found",
-            Self::Unauthorized(_) => "unauthorized",
+            Self::Unauthorized(_) => "invalid_cluster_secret",
             Self::ReadOnly { .. } => "read_only",
             Self::Access(refusal) => refusal.code(),
             Self::ConditionFailed { .. } => "condition_failed",
@@ -456,11 +456,11 @@ impl Error {
             Self::TooManyOperations { .. } => "too_many_operations",
             Self::DeletionTooLarge { .. } => "deletion_too_large",
             Self::ScanTooLarge { .. } => "scan_too_large",
-            Self::AnswerTooLarge { .. } => "answer_too_large",
-            Self::AnswerLost { .. } => "answer_lost",
+            Self::AnswerTooLarge { .. } => "response_too_large",
+            Self::AnswerLost { .. } => "response_unavailable",
             Self::NoSpace { .. } => "no_space",
             Self::QuotaExceeded { .. } => "quota_exceeded",
-            Self::Corrupt { .. } => "corrupt",
+            Self::Corrupt { .. } => "corrupt_alarm",
             Self::IdempotencyMismatch => "idempotency_mismatch",
             Self::StaleStamp => "stale_stamp",
             Self::Conflict { code, .. } => code,
@@ -468,11 +468,11 @@ impl Error {
             Self::FutureRevision { .. } => "future_revision",
             Self::NotLeader { .. } => "not_leader",
             Self::Unavailable { .. } => "unavailable",
-            Self::Overloaded { bound, .. } if bound.is_one_callers() => "user_overloaded",
+            Self::Overloaded { bound, .. } if bound.is_one_callers() => "throttled",
             Self::Overloaded { .. } => "overloaded",
             Self::ReadTimeout(_) | Self::StillRunning(_) | Self::CatchUp { .. } => "timeout",
             Self::Unknown { .. } => "outcome_unknown",
-            Self::Damaged { .. } => "damaged",
+            Self::Damaged { .. } => "storage_corrupt",
             Self::Internal { .. } => "internal",
         }
     }

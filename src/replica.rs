@@ -154,7 +154,7 @@ pub async fn start_replica(
     let buffer = |share, wanted: usize| usize::try_from(space.part(share, wanted as u64)).unwrap_or(wanted);
     let defaults = LogOptions::default();
     let log_options = LogOptions {
-        cache_bytes: config.storage.log_cache_bytes,
+        cache_bytes: config.storage.raft_log_cache_bytes,
         write_buffer_bytes: buffer(LOG_BUFFER_SHARE, defaults.write_buffer_bytes),
         ..defaults
     };
@@ -183,7 +183,7 @@ pub async fn start_replica(
     let network = Network::new(transport.clone(), Pace::of(config));
     let mut raft_config = raft_config(config)?;
     // Raft may hold an election before `Suffrage` below has its say.
-    let has_all = data.belonging().is_none_or(|it| it.catches_up_to.is_none());
+    let has_all = data.belonging().is_none_or(|it| it.vote_after.is_none());
     raft_config.enable_elect = has_all && !data.refounds() && !store.tolerates_damage();
     let raft = Raft::new(config.id, Arc::new(raft_config), network, log.clone(), store.clone())
         .await
@@ -218,7 +218,7 @@ pub async fn start_replica(
         suffrage: suffrage.clone(),
         transport: transport.clone(),
         runtime: runtime.clone(),
-        soundness: Soundness::of(&data, config.storage.compare_interval.is_some()),
+        soundness: Soundness::of(&data, config.storage.corrupt_check_interval.is_some()),
         scans: Scans::default(),
     };
     let service = Service::start(node, gate, signed_tokens);
@@ -245,8 +245,8 @@ async fn open_state(
     log: &RocksLogStore,
     inflight: Arc<InflightBytes>,
 ) -> Result<StateMachineStore, StartError> {
-    let damaged =
-        Rebuilding::last(data).filter(|last| last.is_due(data) && config.storage.compare_interval.is_some());
+    let damaged = Rebuilding::last(data)
+        .filter(|last| last.is_due(data) && config.storage.corrupt_check_interval.is_some());
     let purged = log.purged();
     let Some(damaged) = damaged else {
         let store = StateMachineStore::open(data, engine, log.durable(), inflight)?;
@@ -263,7 +263,7 @@ async fn open_state(
     let known = (purged, log.clone().read_committed().await?);
     let store = StateMachineStore::open_damaged(data, engine, log.durable(), inflight, known, members)?;
     if store.is_void() && !has_others {
-        return Err(StartError::LostState(damaged.damage));
+        return Err(StartError::LostState(damaged.corruption));
     }
     Ok(store)
 }
@@ -303,7 +303,8 @@ async fn open_log(
 
 fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
     // The log waits for the archive, of which Raft knows nothing: the service has it purged then.
-    let entries_to_keep = if config.archive.is_some() { u64::MAX } else { config.raft.log_entries_to_keep };
+    let entries_to_keep =
+        if config.archive.is_some() { u64::MAX } else { config.raft.raft_log_entries_to_keep };
     #[cfg_attr(not(feature = "simulation"), expect(unused_mut, reason = "only a simulation spoils it"))]
     let mut raft = RaftConfig {
         cluster_name: "kvorum".to_owned(),
@@ -315,7 +316,7 @@ fn raft_config(config: &Config) -> Result<RaftConfig, StartError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: entries_to_keep,
         // A larger batch would keep more than was asked for.
-        purge_batch_size: config.raft.log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
+        purge_batch_size: config.raft.raft_log_entries_to_keep.clamp(1, MAX_PURGE_BATCH),
         enable_pre_vote: Some(true),
         // Every conflict passes `openraft_network/followers.rs` first, which reports a follower that has lost
         // entries and keeps it from voting. Openraft then only has to refill it.

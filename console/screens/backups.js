@@ -14,7 +14,7 @@ add('backups.', {
   soon: ['Nothing can be restored yet', '尚无可恢复的数据'],
   none: ['There is no archive', '尚未配置归档'],
   option: ['Start all nodes with the same bucket or shared folder to restore any moment:', '以同一存储桶或共享目录启动所有节点，即可恢复到任意时刻：'],
-  elsewhere: ['This node has no backup_to. Open another node to see what can be restored.', '此节点未设置 backup_to。请打开其他节点查看可恢复的数据。'],
+  elsewhere: ['This node has no archive_url. Open another node to see what can be restored.', '此节点未设置 archive_url。请打开其他节点查看可恢复的数据。'],
   lead: ['{target} is {span} behind.', '{target} 落后 {span}。'],
   good: [' The test restore of {time} succeeded, with {keys} keys.', '{time} 的恢复测试成功，共 {keys} 个键。'],
   untested: [' No test restore yet.', '尚未进行恢复测试。'],
@@ -31,17 +31,17 @@ const near = (windows, ms) => windows.map(({ from, to }) => Math.min(Math.max(ms
   .reduce((best, one) => (Math.abs(one - ms) < Math.abs(best - ms) ? one : best));
 
 // troubles gives `[words, the node's own, command]` for each.
-function troubles({ lag_ms: lag, failure, fault, stopped, mismatches = [], windows, last_check: test }, now) {
+function troubles({ lag_ms: lag, last_error: failure, blocking_error: fault, stopped, mismatches = [], windows, last_test_restore: test }, now) {
   const save = 'kvorum backup create /backup';
   const late = lag > 5 * MINUTE && t('archive.late', { span: span(lag / SECOND) });
-  const isProven = !test || (!test.failure && now - test.ended_ms < 2 * DAY);
-  const differing = mismatches.filter(({ setting }) => setting.startsWith('backup_')).map(describeMismatch);
+  const isProven = !test || (!test.error && now - test.finished_ms < 2 * DAY);
+  const differing = mismatches.filter(({ setting }) => setting.startsWith('archive_')).map(describeMismatch);
   return [
     stopped && [t('archive.stopped', { reason: stopped }), null, save],
     ...differing.map(([values, command]) => [t('config.mismatch', values), null, command]),
     fault && fault !== failure && [null, fault, save],
     (late || (failure && windows.length > 0)) && [late, failure, failure ? save : 'kvorum status'],
-    !isProven && [t('archive.unproven'), test.failure, save],
+    !isProven && [t('archive.unproven'), test.error, save],
   ].filter(Boolean);
 }
 
@@ -119,11 +119,11 @@ export function show(place, { root, title, signal }) {
     }
     if (!ok || !data.target) {
       update(top, head(ok ? t('backups.none') : t('place.backups'), ok ? t('backups.option') : explain(error)));
-      update(body, ok && code('--backup-to s3://BUCKET/PREFIX'));
+      update(body, ok && code('--archive-url s3://BUCKET/PREFIX'));
       return;
     }
     status = data;
-    const { windows, target, last_moment_ms: last, lag_ms: lag, last_check: test, failure } = data;
+    const { windows, target, latest_restorable_ms: last, lag_ms: lag, last_test_restore: test, last_error: failure } = data;
     now = last ? last + lag : Date.now();
     // After the last write comes a time without any. The command takes the write for all of it.
     status.written = windows.at(-1)?.to.time_ms;
@@ -133,7 +133,7 @@ export function show(place, { root, title, signal }) {
     const words = found.length ? t('backups.bad') : since ? t('backups.ok', { span: span(since) }) : t('backups.soon');
     title(words);
     update(top, head(words, [t('backups.lead', { target, span: span(lag / SECOND) }),
-      !test ? t('backups.untested') : !test.failure && t('backups.good', { time: time(test.ended_ms), keys: count(test.keys) })]),
+      !test ? t('backups.untested') : !test.error && t('backups.good', { time: time(test.finished_ms), keys: count(test.keys) })]),
     troubleList(found));
     update(body, windows.length > 0 ? line : failure);
     if (windows.length) pick(chosen ?? windows.at(-1).to.time_ms);

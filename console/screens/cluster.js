@@ -109,8 +109,8 @@ kvorum backup create before.backup --consistency local --endpoints ${new URL(ori
   for (const { id, addr, role, leader: leads, lag, status } of members) {
     const [, host, port] = /(.*)(:.*)/.exec(addr);
     if (status) {
-      const { damage, ready, certificate_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
-      if (damage) tell('bad', 'told', { id, reason: damage }, STATUS);
+      const { corruption, ready, cert_expires_in_days: days, disk_free_bytes: free, disk_reserve_bytes: reserve } = status;
+      if (corruption) tell('bad', 'told', { id, reason: corruption }, STATUS);
       else if (role === 'voter' && status.cannot_vote) tell('warn', 'cannotVote', { id, reason: status.cannot_vote }, STATUS);
       else if (leader !== null && !ready) tell('warn', 'told', { id, reason: status.not_ready_reason }, STATUS);
       else if (!leads && lag > Math.max(1_000, 5 * rate)) tell('warn', 'lag', { id, lag: count(lag) }, 'kvorum member list');
@@ -130,7 +130,7 @@ kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/li
   }
 
   // Nodes that are open in the same way have the same words for it.
-  const open = members.flatMap(({ id, status }) => (status?.open ?? []).map((one) => ({ id, ...one })));
+  const open = members.flatMap(({ id, status }) => (status?.security_warnings ?? []).map((one) => ({ id, ...one })));
   for (const [words, { message, command }] of new Map(open.map((one) => [one.message + one.command, one]))) {
     const ids = open.filter((one) => one.message + one.command === words).map(({ id }) => id);
     tell('warn', 'open', { id: words, ids: ids.join(', '), n: ids.length, reason: message }, command);
@@ -138,14 +138,14 @@ kvorum serve --id ${next} --http-addr NEW-HOST${peers}${port} --data-dir /var/li
 
   if (check.backup_stopped) tell('bad', 'archive.stopped', { reason: check.backup_stopped }, 'kvorum backup status');
   for (const mismatch of check.mismatches ?? []) tell('warn', 'config.mismatch', ...describeMismatch(mismatch));
-  for (const { node_id: id, message: reason } of check.backup_faults ?? []) tell('warn', 'archive.fault', { id, reason }, 'kvorum backup status');
+  for (const { node_id: id, message: reason } of check.backup_errors ?? []) tell('warn', 'archive.fault', { id, reason }, 'kvorum backup status');
 
   const told = (name) => texts.map((text) => figure(text, `kvorum_backup_${name}`)).filter((value) => value !== null);
   const late = Math.min(...told('lag_seconds'));
-  const checked = Math.max(...told('last_check_timestamp_seconds'));
+  const checked = Math.max(...told('last_test_restore_timestamp_seconds'));
   if (late > 300 && late < Infinity) tell('warn', 'archive.late', { span: span(late) }, 'kvorum backup status');
   const isOld = checked > 0 && now / 1_000 - checked > 172_800;
-  if (isOld || Math.max(...told('last_check_failed')) > 0) tell('warn', 'archive.unproven', {}, 'kvorum backup status');
+  if (isOld || Math.max(...told('last_test_restore_failed')) > 0) tell('warn', 'archive.unproven', {}, 'kvorum backup status');
   return ['down', 'bad', 'warn'].flatMap((level) => found.filter((one) => one.level === level));
 }
 
@@ -187,7 +187,7 @@ function cellsOf(member, isLost) {
   const below = (words) => h('small', words);
   const begin = (words) => [[h('strong', id), below(addr)], [badge(SHAPES[state], t(`state.${state}`)), below(words)]];
   if (state === 'down' || !status) return [...begin(error), ...Array(6).fill('–')];
-  const { disk_free_bytes: free, disk_total_bytes: total, certificate_days: days, state_hash: hash } = status;
+  const { disk_free_bytes: free, disk_total_bytes: total, cert_expires_in_days: days, state_hash: hash } = status;
   return [
     ...begin(state === 'unready' ? status.not_ready_reason : t('node.up', { span: span(status.uptime_seconds) })),
     lag == null ? '–' : count(lag),
@@ -285,7 +285,7 @@ export function show(place, { root, title, signal }) {
 
   poll(PAUSE, signal, async () => {
     const [{ ok, data, error }, texts, timeline] =
-      await Promise.all([askMembers(signal), askFigures(signal), get('/v1/timeline', { signal, quiet: true, wait: 6_000 })]);
+      await Promise.all([askMembers(signal), askFigures(signal), get('/v1/metrics/history', { signal, quiet: true, wait: 6_000 })]);
     if (signal.aborted) return;
     if (!ok && members.length && error.code === 'unreachable') {
       draw(t(session.roams ? 'error.unreachable' : 'node.lost', { id: session.node }), t('lead.lost', { time: time(heard) }), [], true);

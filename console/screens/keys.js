@@ -306,7 +306,7 @@ export function show(place, { root, title, signal, keys }) {
     title(wordsOf(key) || t('place.keys'));
     fill();
     if (!now.bytes) return;
-    const { data } = await get(`/v1/moments?revision=${now.revision}`, { signal, quiet: true });
+    const { data } = await get(`/v1/revision?revision=${now.revision}`, { signal, quiet: true });
     if (found !== now || !data?.time_ms) return;
     since = data.time_ms;
     fill();

@@ -61,9 +61,9 @@ function rightOf({ permType, extent, start = '' }) {
     : { permType, key: btoa(key || LEAST), range_end: btoa(behind(key) || LEAST) };
 }
 
-// etcdsOf writes a right of `/v1/auth/rules` as etcd's calls take it.
-const etcdsOf = ({ right, key_base64: key, start_base64: start, end_base64: end = btoa(LEAST) }) =>
-  ({ permType: right.replace('_', '').toUpperCase(), key: key ?? start, range_end: key ? '' : end });
+// etcdsOf writes a right of `/v1/auth/policy` as etcd's calls take it.
+const etcdsOf = ({ permission, key_base64: key, start_base64: start, end_base64: end = btoa(LEAST) }) =>
+  ({ permType: permission.replace('_', '').toUpperCase(), key: key ?? start, range_end: key ? '' : end });
 
 // extentOf names the kind of a range.
 const extentOf = ({ key, range_end: end }) =>
@@ -105,7 +105,7 @@ export function show(place, { root, signal }) {
 
   async function can(given) {
     const { user, permType, extent, start = '' } = given;
-    const query = new URLSearchParams({ user, right: permType.toLowerCase(), [extent === 'key' ? extent : 'prefix']: start });
+    const query = new URLSearchParams({ user, permission: permType.toLowerCase(), [extent === 'key' ? extent : 'prefix']: start });
     const { ok, data, error } = await get(`/v1/auth/can?${query}`, { signal });
     update(answer, ok && badge(data.allowed ? 'ok' : 'bad', phrase(rightOf(given), (may) =>
       t(data.allowed ? 'users.yes' : 'users.no', { user, may, n: data.roles.length, roles: data.roles.join(', ') }))));
@@ -174,11 +174,11 @@ export function show(place, { root, signal }) {
     const status = await call('POST', '/v3/auth/status', { body: {}, reads: true, signal });
     const revision = status.data?.authRevision;
     if (known && !isNew && (!status.ok || revision === known.revision)) return;
-    const { data, status: answered, error } = await get('/v1/auth/rules', { signal });
+    const { data, status: answered, error } = await get('/v1/auth/policy', { signal });
     if (signal.aborted) return;
     if (data) {
       const users = Object.entries(data.users).map(([name, roles]) => [name, { roles }]);
-      const rightsOf = (name, rights) => (name === 'root' ? [{ right: 'read_write', start_base64: '' }] : rights).map(etcdsOf);
+      const rightsOf = (name, rights) => (name === 'root' ? [{ permission: 'read_write', start_base64: '' }] : rights).map(etcdsOf);
       const roles = Object.entries(data.roles).map(([name, rights]) => [name, { perm: rightsOf(name, rights) }]);
       known = { enabled: data.enabled, revision, isAll: data.all, users, roles };
       draw();

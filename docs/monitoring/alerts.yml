@@ -25,7 +25,7 @@ groups:
             must be running and able to reach each other: `kvorum status` names the missing ones.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumunavailable
 
-      - alert: KvorumNoFailureToSpare
+      - alert: KvorumQuorumAtRisk
         expr: |
           sum by (job) (kvorum_ready * kvorum_raft_is_voter)
             == floor(max by (job) (kvorum_ready * kvorum_raft_voters > 2) / 2) + 1
@@ -37,9 +37,9 @@ groups:
           description: >-
             Only {{ $value }} voters are ready, which is just a majority. `kvorum status` names the
             others: start or replace them, and restart nothing else until then.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnofailuretospare
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumquorumatrisk
 
-      - alert: KvorumWritesRefused
+      - alert: KvorumWritesRejected
         expr: max by (job) (kvorum_alarms) > 0
         for: 1m
         labels:
@@ -49,9 +49,9 @@ groups:
           description: >-
             An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads and
             writes. `kvorum status` names the alarm and the member.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrefused
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
 
-      - alert: KvorumWritesFail
+      - alert: KvorumWritesFailing
         expr: |
           sum by (job) (rate(kvorum_writes_failed_total{code=~"internal|no_space|not_leader|outcome_unknown|overloaded|unavailable"}[5m]))
             / sum by (job) (rate(kvorum_writes_total[5m])) > 0.05
@@ -63,10 +63,10 @@ groups:
           description: >-
             The writes were valid, but the cluster did not carry them out or does not know whether it
             did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfail
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfailing
 
-      - alert: KvorumDataDamaged
-        expr: max by (job, instance) (kvorum_data_damaged > 0 or kvorum_data_differs > 0)
+      - alert: KvorumDataCorrupt
+        expr: max by (job, instance) (kvorum_storage_corrupt > 0 or kvorum_hash_mismatch > 0)
         for: 5m
         labels:
           severity: critical
@@ -75,10 +75,10 @@ groups:
           description: >-
             A node's data is damaged and can't be repaired automatically, or members hold different data
             and no majority says which is right. `kvorum status` names the node and the obstacle.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatadamaged
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatacorrupt
 
-      - alert: KvorumDataRebuilt
-        expr: time() - (kvorum_data_rebuilt_timestamp_seconds > 0) < 86400
+      - alert: KvorumDataRepaired
+        expr: time() - (kvorum_last_repair_timestamp_seconds > 0) < 86400
         labels:
           severity: warning
         annotations:
@@ -86,7 +86,7 @@ groups:
           description: >-
             It found the damage itself and has been repaired. The next time may be worse: check the disk
             and the memory of that machine.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarebuilt
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarepaired
 
       - alert: KvorumNodeDown
         expr: up{job=~"kvorum.*"} == 0
@@ -137,7 +137,7 @@ groups:
 
       - alert: KvorumSlowDisk
         expr: |
-          histogram_quantile(0.99, sum by (job, instance, le) (rate(kvorum_log_sync_duration_seconds_bucket[5m]))) > 0.1
+          histogram_quantile(0.99, sum by (job, instance, le) (rate(kvorum_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels:
           severity: warning
@@ -188,7 +188,7 @@ groups:
             writes that add data. Delete and compact, or enlarge the disk.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
 
-      - alert: KvorumDiskFills
+      - alert: KvorumDiskFillingUp
         expr: predict_linear(kvorum_disk_free_bytes[6h], 86400) < kvorum_disk_reserve_bytes
         for: 30m
         labels:
@@ -199,10 +199,10 @@ groups:
             At this rate it reaches its reserve within a day, and the cluster then refuses writes that
             add data. Compact old revisions, keep less history (auto_compaction_retention), delete keys,
             or enlarge the disk. All nodes hold the same data.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfills
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
 
-      - alert: KvorumConnectionsRefused
-        expr: increase(kvorum_connections_refused_total[5m]) > 0
+      - alert: KvorumConnectionsRejected
+        expr: increase(kvorum_connections_rejected_total[5m]) > 0
         for: 5m
         labels:
           severity: warning
@@ -211,35 +211,35 @@ groups:
           description: >-
             Clients have used up the connections that the limit on open files allows. Raise `ulimit -n`,
             or find the clients that open connections and do not use them.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrefused
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrejected
 
       - alert: KvorumOverloaded
         expr: |
-          sum by (job, instance, calls, reason) (rate(kvorum_calls_refused_total{reason!~"rate|user|streams|exports"}[5m])) > 0
+          sum by (job, instance, class, reason) (rate(kvorum_requests_rejected_total{reason!~"rate|user_inflight|streams|exports"}[5m])) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} of {{ $labels.job }} is overloaded and refuses {{ $labels.calls }}.
+          summary: Node {{ $labels.instance }} of {{ $labels.job }} is overloaded and refuses {{ $labels.class }}.
           description: >-
             Some calls are refused so that others are served; the reason is {{ $labels.reason }}. With
-            "share", one caller asks for most, and the refusals name it; with "time", writes arrive
-            faster than they are answered; with "places", there are very many callers. The manual lists
+            "fair_share", one caller asks for most, and the refusals name it; with "deadline", writes arrive
+            faster than they are answered; with "concurrency", there are very many callers. The manual lists
             all of them under "Overload".
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
-      - alert: KvorumCertificateEnds
-        expr: min by (job, instance, party, owner) (kvorum_tls_certificate_expiry_seconds) < 14 * 86400
+      - alert: KvorumCertificateExpiring
+        expr: min by (job, instance, listener, kind) (kvorum_tls_certificate_expiry_seconds) < 14 * 86400
         for: 1h
         labels:
           severity: warning
         annotations:
           summary: A certificate on node {{ $labels.instance }} of {{ $labels.job }} expires soon.
           description: >-
-            The {{ $labels.owner }} certificate for {{ $labels.party }} expires in
+            The {{ $labels.kind }} certificate for {{ $labels.listener }} expires in
             {{ $value | humanizeDuration }}, and nobody connects to the node after that. Replace the
             file: the node picks it up without a restart.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateends
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateexpiring
 
       - alert: KvorumConfigMismatch
         expr: max by (job, setting, values) (kvorum_config_mismatch) > 0
@@ -261,7 +261,7 @@ groups:
         annotations:
           summary: Continuous backup of {{ $labels.job }} has stopped.
           description: >-
-            The leader has no backup_to or cannot write to the archive, so new writes are not backed up.
+            The leader has no archive_url or cannot write to the archive, so new writes are not backed up.
             `kvorum backup status` names the node and the cause.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
@@ -277,8 +277,8 @@ groups:
             lost with the cluster. `kvorum backup status` says why, and what to do.
           runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
-      - alert: KvorumBackupFault
-        expr: max by (job) (kvorum_backup_fault) > 0
+      - alert: KvorumBackupNeedsAttention
+        expr: max by (job) (kvorum_backup_needs_attention) > 0
         for: 5m
         labels:
           severity: warning
@@ -287,12 +287,12 @@ groups:
           description: >-
             The target doesn't work as it should, or another cluster with the same id archives there.
             This won't clear by itself. `kvorum backup status` says what to do.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupfault
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
 
-      - alert: KvorumBackupUnproven
+      - alert: KvorumBackupUnverified
         expr: |
-          (max by (job) (kvorum_backup_last_check_failed) > 0)
-            or (time() - max by (job) (kvorum_backup_last_check_timestamp_seconds) > 2 * 86400)
+          (max by (job) (kvorum_backup_last_test_restore_failed) > 0)
+            or (time() - max by (job) (kvorum_backup_last_test_restore_timestamp_seconds) > 2 * 86400)
         for: 1h
         labels:
           severity: warning
@@ -302,4 +302,4 @@ groups:
             The last test restore failed, or there has been none for two days, so the archive may be
             useless. `kvorum backup status` says which. Take backups with `kvorum backup create` until
             it is fixed.
-          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven
+          runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified

@@ -1,7 +1,7 @@
 # A cluster of three nodes with TLS, a secret and users, for Kubernetes 1.28 and later. All pods share one folder
 # of `kvorum setup`, whose certificate fits them all. For the namespace `default`:
 #
-#   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --also '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
+#   kvorum setup --nodes pod=kvorum-1.kvorum.default.svc --san '*.kvorum.default.svc,kvorum-client,kvorum-client.default.svc'
 #   kubectl create secret generic kvorum --from-file=kvorum-setup/pod
 #   kubectl apply -f kvorum.yaml
 #

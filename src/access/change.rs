@@ -17,7 +17,7 @@ pub enum AccessChange {
     /// Asks nobody any more.
     Disable,
     /// Gives the members a key by which they know each other, unless they have one.
-    ShareKey {
+    SetPeerKey {
         /// The key, which nobody can guess.
         key: String,
     },
@@ -98,7 +98,7 @@ impl Encode for AccessChange {
             Self::DeleteRole { name } => out.tag(9).field(name),
             Self::GrantKeys { role, grant } => out.tag(10).field(role).field(grant),
             Self::RevokeKeys { role, keys } => out.tag(11).field(role).field(keys),
-            Self::ShareKey { key } => out.tag(12).field(key),
+            Self::SetPeerKey { key } => out.tag(12).field(key),
         };
     }
 }
@@ -125,7 +125,7 @@ impl AccessChange {
             9 => Self::DeleteRole { name: r.string("role")? },
             10 => Self::GrantKeys { role: r.string("role")?, grant: Grant::decode_from(r)? },
             11 => Self::RevokeKeys { role: r.string("role")?, keys: KeyRange::decode_from(r)? },
-            12 => Self::ShareKey { key: r.string("key of the members")? },
+            12 => Self::SetPeerKey { key: r.string("key of the members")? },
             tag => return Err(DecodeError::UnknownTag { field: "change of the rules", tag }),
         })
     }
@@ -137,7 +137,7 @@ impl fmt::Debug for AccessChange {
         match self {
             Self::Enable => f.write_str("enable authentication"),
             Self::Disable => f.write_str("disable authentication"),
-            Self::ShareKey { .. } => f.write_str("give the members a key"),
+            Self::SetPeerKey { .. } => f.write_str("give the members a key"),
             Self::AddUser { name, .. } => write!(f, "add user {name:?}"),
             Self::DeleteUser { name } => write!(f, "delete user {name:?}"),
             Self::SetPassword { name, .. } => write!(f, "set the password of user {name:?}"),
@@ -145,7 +145,9 @@ impl fmt::Debug for AccessChange {
             Self::RevokeRole { user, role } => write!(f, "revoke role {role:?} from user {user:?}"),
             Self::AddRole { name } => write!(f, "add role {name:?}"),
             Self::DeleteRole { name } => write!(f, "delete role {name:?}"),
-            Self::GrantKeys { role, grant } => write!(f, "grant {:?} of keys to role {role:?}", grant.right),
+            Self::GrantKeys { role, grant } => {
+                write!(f, "grant {:?} of keys to role {role:?}", grant.permission)
+            }
             Self::RevokeKeys { role, .. } => write!(f, "revoke rights to keys from role {role:?}"),
         }
     }

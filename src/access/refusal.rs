@@ -50,7 +50,7 @@ pub enum AccessRefusal {
     RoleNotGranted,
     /// The role does not have that right.
     #[error("the role has no right to exactly these keys")]
-    RightNotGranted,
+    PermissionNotGranted,
     /// Without a user `root` nobody could change anything any more.
     #[error("there is no user root, who could switch authentication off again")]
     NoRootUser,
@@ -59,7 +59,7 @@ pub enum AccessRefusal {
     NoRootRole,
     /// The change would leave nobody who may change anything.
     #[error("root can't be changed while authentication is on; `kvorum auth disable` switches it off")]
-    RootStays,
+    RootRequired,
     /// The right would be to no key at all.
     #[error("invalid key range: its start must not be empty, and its end must come after its start")]
     NoKeys,
@@ -86,10 +86,10 @@ const NUMBERS: [(u8, AccessRefusal); 21] = [
     (11, AccessRefusal::RoleExists),
     (12, AccessRefusal::RoleNotFound),
     (13, AccessRefusal::RoleNotGranted),
-    (14, AccessRefusal::RightNotGranted),
+    (14, AccessRefusal::PermissionNotGranted),
     (15, AccessRefusal::NoRootUser),
     (16, AccessRefusal::NoRootRole),
-    (17, AccessRefusal::RootStays),
+    (17, AccessRefusal::RootRequired),
     (18, AccessRefusal::NoKeys),
     (19, AccessRefusal::TooMany),
     (20, AccessRefusal::OldRevision),
@@ -123,7 +123,7 @@ impl AccessRefusal {
             Self::WrongPassword => "wrong_password",
             Self::NoPassword => "no_password",
             Self::NotEnabled => "auth_not_enabled",
-            Self::EmptyUserName | Self::EmptyRoleName | Self::BuiltIn | Self::RootStays | Self::NoKeys => {
+            Self::EmptyUserName | Self::EmptyRoleName | Self::BuiltIn | Self::RootRequired | Self::NoKeys => {
                 "invalid_request"
             }
             Self::UserExists => "user_exists",
@@ -131,10 +131,10 @@ impl AccessRefusal {
             Self::RoleExists => "role_exists",
             Self::RoleNotFound => "role_not_found",
             Self::RoleNotGranted => "role_not_granted",
-            Self::RightNotGranted => "right_not_granted",
+            Self::PermissionNotGranted => "permission_not_granted",
             Self::NoRootUser => "no_root_user",
             Self::NoRootRole => "no_root_role",
-            Self::TooMany => "too_many_rules",
+            Self::TooMany => "auth_store_full",
         }
     }
 }

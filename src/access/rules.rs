@@ -55,12 +55,12 @@ pub struct Grant {
     /// The keys.
     pub keys: KeyRange,
     /// The right.
-    pub right: Right,
+    pub permission: Right,
 }
 
 impl Encode for Grant {
     fn encode_to(&self, out: &mut Vec<u8>) {
-        out.field(&self.keys).tag(match self.right {
+        out.field(&self.keys).tag(match self.permission {
             Right::Read => 1,
             Right::Write => 2,
             Right::ReadWrite => 3,
@@ -77,7 +77,7 @@ impl Grant {
             3 => Right::ReadWrite,
             tag => return Err(DecodeError::UnknownTag { field: "right", tag }),
         };
-        Ok(Self { keys, right })
+        Ok(Self { keys, permission: right })
     }
 }
 
@@ -124,10 +124,10 @@ struct Rights {
 impl Rights {
     fn add(&mut self, role: &Role) {
         for grant in &role.grants {
-            if grant.right.reads() {
+            if grant.permission.reads() {
                 self.read.add(&grant.keys);
             }
-            if grant.right.writes() {
+            if grant.permission.writes() {
                 self.write.add(&grant.keys);
             }
         }
@@ -256,7 +256,7 @@ impl Rules {
         }
         let user = match author {
             Author::Operator => return Ok(None),
-            Author::Anyone => None,
+            Author::Anonymous => None,
             Author::User { name, at } => {
                 if !self.recognizes(name, *at) {
                     return Ok(Some(AccessRefusal::InvalidToken));
@@ -360,7 +360,7 @@ impl Rules {
         let revision = self.revision.saturating_add(1);
         match change {
             AccessChange::Enable => return self.switched_on(),
-            AccessChange::ShareKey { key } => {
+            AccessChange::SetPeerKey { key } => {
                 let is_first = self.members_key.is_empty() && !key.is_empty();
                 // No revision of its own: nobody may do more or less for it.
                 return Ok(is_first.then(|| Self { members_key: key.clone(), ..rules }));
@@ -438,7 +438,7 @@ impl Rules {
                 rules.change_role(role, |role| {
                     // As etcd lists them: those that start alike stay in the order in which they came.
                     if let Some(known) = role.grants.iter_mut().find(|known| known.keys == grant.keys) {
-                        known.right = grant.right;
+                        known.permission = grant.permission;
                     } else {
                         role.grants.push(grant.clone());
                         role.grants.sort_by(|one, other| one.keys.start().cmp(other.keys.start()));
@@ -450,7 +450,7 @@ impl Rules {
                 rules.change_role(role, |role| {
                     let before = role.grants.len();
                     role.grants.retain(|known| known.keys != *keys);
-                    if role.grants.len() < before { Ok(()) } else { Err(AccessRefusal::RightNotGranted) }
+                    if role.grants.len() < before { Ok(()) } else { Err(AccessRefusal::PermissionNotGranted) }
                 })?;
             }
         }
@@ -471,7 +471,7 @@ impl Rules {
 
     /// Refuses what would leave nobody to change anything.
     fn keep_root(&self, is_root: bool) -> Result<(), AccessRefusal> {
-        if self.enabled && is_root { Err(AccessRefusal::RootStays) } else { Ok(()) }
+        if self.enabled && is_root { Err(AccessRefusal::RootRequired) } else { Ok(()) }
     }
 
     fn change_user(&mut self, name: &str, change: impl FnOnce(&mut User)) -> Result<(), AccessRefusal> {

@@ -58,7 +58,7 @@ pub(super) struct Listing {
     /// `None` until there was one.
     pub(super) survey: Option<Survey>,
     /// The last test restore that has ended.
-    pub(super) last_check: Option<Check>,
+    pub(super) last_test_restore: Option<Check>,
     /// Why a part of the latest look failed. Its place is taken by the same part of an earlier one.
     pub(super) failure: Option<String>,
 }
@@ -125,7 +125,7 @@ impl Surveys {
     }
 
     /// Takes note of the outcome of a look.
-    fn note(&self, Seen { survey, last_check }: Seen) {
+    fn note(&self, Seen { survey, last_test_restore }: Seen) {
         self.latest.send_modify(|latest| {
             let now = Instant::now();
             let took = latest.begun.take().map_or(Duration::ZERO, |begun| now.duration_since(begun));
@@ -134,8 +134,8 @@ impl Surveys {
             latest.ended = Some((now, pause));
             let found = &mut latest.found;
             found.failure = None;
-            match last_check {
-                Ok(last_check) => found.last_check = last_check,
+            match last_test_restore {
+                Ok(last_test_restore) => found.last_test_restore = last_test_restore,
                 Err(failure) => found.failure = Some(failure),
             }
             match survey {
@@ -148,14 +148,14 @@ impl Surveys {
     /// Takes note of a test restore that has ended here.
     #[cfg(not(feature = "simulation"))]
     pub(super) fn note_check(&self, check: Check) {
-        self.latest.send_modify(|latest| latest.found.last_check = Some(check));
+        self.latest.send_modify(|latest| latest.found.last_test_restore = Some(check));
     }
 }
 
 /// The outcome of a look. A damaged segment spoils the one part, and the other may tell of it.
 struct Seen {
     survey: Result<Survey, String>,
-    last_check: Result<Option<Check>, String>,
+    last_test_restore: Result<Option<Check>, String>,
 }
 
 impl Seen {
@@ -164,14 +164,14 @@ impl Seen {
         match site.open().await {
             Ok(archive) => Self {
                 survey: archive.survey().await.map_err(text),
-                last_check: archive.last_check().await.map_err(text),
+                last_test_restore: archive.last_check().await.map_err(text),
             },
             Err(error) => Self::nothing(text(error)),
         }
     }
 
     fn nothing(reason: String) -> Self {
-        Self { survey: Err(reason.clone()), last_check: Err(reason) }
+        Self { survey: Err(reason.clone()), last_test_restore: Err(reason) }
     }
 }
 
@@ -209,7 +209,7 @@ mod tests {
     async fn a_failed_look_keeps_what_was_known_and_is_repeated_only_after_a_while() {
         let surveys = Arc::new(Surveys::default());
         let survey = Survey { windows: Vec::new(), bases: 3, segments: 7, bytes: 70 };
-        surveys.note(Seen { survey: Ok(survey.clone()), last_check: Ok(None) });
+        surveys.note(Seen { survey: Ok(survey.clone()), last_test_restore: Ok(None) });
         surveys.note(Seen::nothing("the bucket is gone".to_owned()));
         // It was waited for in vain, and the next one may be quick.
         surveys.latest.send_modify(|latest| latest.begun = Instant::now().checked_sub(3 * PAUSE));

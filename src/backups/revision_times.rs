@@ -30,7 +30,7 @@ const FINENESS: u64 = 800;
 const MOST_MARKS: usize = 4_096;
 
 /// The file in the data folder.
-const FILE: &str = "moments";
+const FILE: &str = "revision-times";
 const MAGIC: [u8; 8] = *b"KVMOMENT";
 const HEADER_BYTES: usize = MAGIC.len() + 8;
 const NOTE_BYTES: usize = 8 + 8 + 4;
@@ -64,7 +64,7 @@ impl Moments {
             Ok(bytes) => Notes::read(&bytes),
             Err(error) => {
                 if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, folder = %folder.display(), "the notes of times can't be read; new ones are taken");
+                    tracing::warn!(%error, dir = %folder.display(), "the notes of times can't be read; new ones are taken");
                 }
                 Notes::default()
             }

@@ -28,7 +28,7 @@ pub struct BackupStatus {
     /// and `mismatches` are meaningful.
     pub target: Option<String>,
     /// The last moment that can be restored, in milliseconds of Unix time; absent until one is known.
-    pub last_moment_ms: Option<u64>,
+    pub latest_restorable_ms: Option<u64>,
     /// How long ago that was, in milliseconds; since the node has started, until one is known.
     pub lag_ms: Option<u64>,
     /// The stretches of time of which each moment can be restored, the oldest first.
@@ -40,13 +40,13 @@ pub struct BackupStatus {
     /// Bytes of all of it.
     pub bytes: u64,
     /// The last test restore that has ended.
-    pub last_check: Option<TestRestore>,
+    pub last_test_restore: Option<TestRestore>,
     /// Why the archive can't be written or read now, and what to do.
-    pub failure: Option<String>,
+    pub last_error: Option<String>,
     /// The trouble with the archive that lasts until somebody fixes it, and how to.
-    pub fault: Option<String>,
+    pub blocking_error: Option<String>,
     /// Why the cluster is not archiving now, whichever node is the cause, and what to do; null if it is
-    /// archiving, or no member has `backup_to`.
+    /// archiving, or no member has `archive_url`.
     pub stopped: Option<String>,
     /// The cluster-wide settings whose values differ between members.
     pub mismatches: Vec<Mismatch>,
@@ -82,7 +82,7 @@ pub struct TestRestore {
     /// The node that made it.
     pub node_id: u64,
     /// When it ended, in milliseconds of Unix time.
-    pub ended_ms: u64,
+    pub finished_ms: u64,
     /// The moment that was restored; absent if it did not come so far.
     pub restored: Option<ArchiveMoment>,
     /// The keys that there were then.
@@ -90,15 +90,15 @@ pub struct TestRestore {
     /// Bytes that were read for it.
     pub bytes: u64,
     /// Why it failed, with the object that is to blame.
-    pub failure: Option<String>,
+    pub error: Option<String>,
 }
 
 impl TestRestore {
     /// `None` for one that has not ended.
     fn of(check: Check) -> Option<Self> {
-        let Check { node_id, ended_ms, end, keys, bytes, failure, .. } = check;
+        let Check { node_id, finished_ms, end, keys, bytes, error, .. } = check;
         let restored = end.map(ArchiveMoment::from);
-        Some(Self { node_id, ended_ms: ended_ms?, restored, keys, bytes, failure })
+        Some(Self { node_id, finished_ms: finished_ms?, restored, keys, bytes, error })
     }
 }
 
@@ -123,13 +123,13 @@ impl Backups {
             None => Listing::default(),
         };
         let last_moment = self.last_archived_ms(&found);
-        (status.last_moment_ms, status.lag_ms) = (last_moment, Some(self.archive_lag_ms(last_moment)));
-        let Listing { survey, last_check, failure } = found;
+        (status.latest_restorable_ms, status.lag_ms) = (last_moment, Some(self.archive_lag_ms(last_moment)));
+        let Listing { survey, last_test_restore, failure } = found;
         let unknown = survey.is_none().then(|| "the archive is being listed; ask again soon".to_owned());
         let figures = self.archivist.figures();
-        status.failure = figures.failure.or(failure).or(unknown);
-        status.fault = figures.fault;
-        status.last_check = last_check.and_then(TestRestore::of);
+        status.last_error = figures.failure.or(failure).or(unknown);
+        status.blocking_error = figures.fault;
+        status.last_test_restore = last_test_restore.and_then(TestRestore::of);
         if let Some(Survey { windows, bases, segments, bytes }) = survey {
             let windows = windows.into_iter();
             let windows = windows.map(|it| ArchiveWindow { from: it.from.into(), to: it.to.into() });
@@ -139,7 +139,7 @@ impl Backups {
         status
     }
 
-    /// Returns the state of this node's archiver; `None` without `backup_to`.
+    /// Returns the state of this node's archiver; `None` without `archive_url`.
     pub(crate) fn archiver_status(&self) -> Option<ArchiverStatus> {
         self.node.config.archive.as_ref().map(|_| self.archivist.figures().status(unix_ms()))
     }
@@ -168,7 +168,7 @@ impl Backups {
         out.gauge("backup_lag_seconds", "Age of the newest moment in the archive", lag);
         let has_fault = u64::from(member_has_fault || shipped.fault.is_some());
         out.gauge(
-            "backup_fault",
+            "backup_needs_attention",
             "Whether something is wrong with the archive until somebody fixes it",
             has_fault,
         );
@@ -177,17 +177,17 @@ impl Backups {
         out.counter("backup_segments", "Segments of the log that this node archived", shipped.segments_total);
         out.counter("backup_shipped_bytes", "Bytes that this node archived", shipped.bytes_total);
         out.counter("backup_failures", "Attempts to archive that failed", shipped.failures_total);
-        let ended = found.last_check.as_ref().and_then(|check| check.ended_ms);
+        let ended = found.last_test_restore.as_ref().and_then(|check| check.finished_ms);
         // A test restore is missed from the start on, if there was never one.
         let since = ended.unwrap_or_else(|| unix_ms().saturating_sub(self.archive_lag_ms(None)));
         out.gauge(
-            "backup_last_check_timestamp_seconds",
+            "backup_last_test_restore_timestamp_seconds",
             "When the last known test restore ended, or else when the node started",
             since / 1_000,
         );
-        let has_failed = found.last_check.is_some_and(|check| check.failure.is_some());
+        let has_failed = found.last_test_restore.is_some_and(|check| check.error.is_some());
         out.gauge(
-            "backup_last_check_failed",
+            "backup_last_test_restore_failed",
             "Whether the last test restore failed (0 or 1)",
             u64::from(has_failed),
         );

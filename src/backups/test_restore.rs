@@ -120,18 +120,18 @@ impl Tester {
         if is_unsealed && archive.own_bases().await?.is_empty() {
             return Ok(false);
         }
-        let begun_ms = unix_ms();
+        let started_ms = unix_ms();
         let mut check = Check {
             node_id: self.node,
-            begun_ms,
-            ended_ms: None,
+            started_ms,
+            finished_ms: None,
             base: None,
             end: None,
             keys: 0,
             bytes: 0,
-            failure: None,
+            error: None,
         };
-        let day = begun_ms / millis(self.trial.site.config.check_interval).max(1);
+        let day = started_ms / millis(self.trial.site.config.check_interval).max(1);
         let Some(place) = archive.claim_check(day, &check).await? else { return Ok(true) };
         tracing::info!("the archive is being restored on this node, to prove it");
         match self.restore(newest.bytes).await {
@@ -142,10 +142,10 @@ impl Tester {
             }
             Err(reason) => {
                 tracing::warn!(%reason, "the archive is not proven: it could not be restored");
-                check.failure = Some(reason);
+                check.error = Some(reason);
             }
         }
-        check.ended_ms = Some(unix_ms());
+        check.finished_ms = Some(unix_ms());
         archive.report_check(&place, &check).await?;
         self.surveys.note_check(check);
         Ok(true)

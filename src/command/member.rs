@@ -45,7 +45,7 @@ pub enum MemberChange {
         /// The member.
         id: NodeId,
         /// Its card.
-        card: MemberCard,
+        attributes: MemberCard,
     },
     /// Removes a member's card, if there is one.
     Remove {
@@ -53,7 +53,7 @@ pub enum MemberChange {
         id: NodeId,
     },
     /// Announces a move or clears it. Does nothing if another change came first.
-    Move {
+    UpdateAddress {
         /// The move that has to be stored now.
         expected: Option<MemberMove>,
         /// The move that takes its place.
@@ -94,9 +94,9 @@ impl MemberCard {
 impl Encode for MemberChange {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Write { id, card } => card.encode_to(out.tag(1).field(id)),
+            Self::Write { id, attributes } => attributes.encode_to(out.tag(1).field(id)),
             Self::Remove { id } => id.encode_to(out.tag(2)),
-            Self::Move { expected, next } => next.encode_to(out.tag(3).field(expected)),
+            Self::UpdateAddress { expected, next } => next.encode_to(out.tag(3).field(expected)),
         }
     }
 }
@@ -105,9 +105,9 @@ impl MemberChange {
     /// Reads what [`Encode::encode_to`] wrote.
     pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("change of a card")? {
-            1 => Ok(Self::Write { id: r.u64("member")?, card: MemberCard::decode_from(r)? }),
+            1 => Ok(Self::Write { id: r.u64("member")?, attributes: MemberCard::decode_from(r)? }),
             2 => Ok(Self::Remove { id: r.u64("member")? }),
-            3 => Ok(Self::Move {
+            3 => Ok(Self::UpdateAddress {
                 expected: r.option("move", MemberMove::decode_from)?,
                 next: r.option("move", MemberMove::decode_from)?,
             }),

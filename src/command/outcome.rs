@@ -69,7 +69,7 @@ pub enum Rejection {
     /// The command was carried out, now or when its idempotency token was new, but
     /// its answer was too large to be kept.
     #[error("the write was carried out at revision {revision}; its answer was too large to be kept")]
-    AnswerForgotten {
+    ResponseUnavailable {
         /// The store's revision after it.
         revision: i64,
     },
@@ -140,7 +140,7 @@ impl Outcome {
         let Self { revision, result: OutcomeResult::Txn(done) } = self else { return self };
         let result = match inflight.hold_answer(done.item_bytes(size_of::<KeyValue>())) {
             Some(counted) => OutcomeResult::Txn(TxnOutcome { counted, ..done }),
-            None => OutcomeResult::Rejected(Rejection::AnswerForgotten { revision }),
+            None => OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision }),
         };
         Self { revision, result }
     }
@@ -325,7 +325,7 @@ impl Encode for Rejection {
             Self::KeyNotFound => out.tag(13),
             Self::Compacted { requested, oldest } => out.tag(14).field(requested).field(oldest),
             Self::FutureRevision { requested, current } => out.tag(15).field(requested).field(current),
-            Self::AnswerForgotten { revision } => out.tag(16).field(revision),
+            Self::ResponseUnavailable { revision } => out.tag(16).field(revision),
             Self::NoSpace { member } => out.tag(18).field(member),
             Self::Corrupt { member } => out.tag(19).field(member),
             Self::DeletionTooLarge { max_keys, max_bytes } => out.tag(20).field(max_keys).field(max_bytes),
@@ -349,7 +349,7 @@ fn read_rejection(r: &mut Reader, tag: u8) -> Result<Rejection, DecodeError> {
         13 => Rejection::KeyNotFound,
         14 => Rejection::Compacted { requested: r.i64("revision")?, oldest: r.i64("oldest revision")? },
         15 => Rejection::FutureRevision { requested: r.i64("revision")?, current: r.i64("revision")? },
-        16 => Rejection::AnswerForgotten { revision: r.i64("revision")? },
+        16 => Rejection::ResponseUnavailable { revision: r.i64("revision")? },
         18 => Rejection::NoSpace { member: r.u64("member")? },
         19 => Rejection::Corrupt { member: r.u64("member")? },
         20 => Rejection::DeletionTooLarge { max_keys: r.u64("most keys")?, max_bytes: r.u64("most bytes")? },

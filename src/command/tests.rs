@@ -107,8 +107,8 @@ fn member_changes() -> impl Strategy<Value = MemberChange> {
     let moves =
         || proptest::option::of((any::<u64>(), ".{0,9}").prop_map(|(id, addr)| MemberMove { id, addr }));
     prop_oneof![
-        (moves(), moves()).prop_map(|(expected, next)| MemberChange::Move { expected, next }),
-        (any::<u64>(), card).prop_map(|(id, card)| MemberChange::Write { id, card }),
+        (moves(), moves()).prop_map(|(expected, next)| MemberChange::UpdateAddress { expected, next }),
+        (any::<u64>(), card).prop_map(|(id, card)| MemberChange::Write { id, attributes: card }),
         any::<u64>().prop_map(|id| MemberChange::Remove { id }),
     ]
 }
@@ -140,14 +140,14 @@ fn commands() -> impl Strategy<Value = Command> {
     ];
     let idempotency = proptest::option::of((bytes(), any::<(u64, u64, Option<u64>)>()).prop_map(
         |(token, (proposed_at_ms, expires_at_ms, stamp))| Idempotency {
-            token,
+            key: token,
             proposed_at_ms,
             expires_at_ms,
             stamp,
         },
     ));
     let author = prop_oneof![
-        4 => Just(Author::Anyone),
+        4 => Just(Author::Anonymous),
         1 => Just(Author::Operator),
         2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Author::User { name, at }),
     ];
@@ -155,7 +155,7 @@ fn commands() -> impl Strategy<Value = Command> {
         write,
         condition,
         idempotency,
-        author,
+        principal: author,
     })
 }
 
@@ -206,7 +206,7 @@ fn a_long_answer_that_does_not_fit_is_forgotten_and_a_short_one_never() {
     let long = outcome(80_000).counted_in(&inflight);
     assert_eq!(long, outcome(80_000));
     assert!(inflight.held() > 80_000);
-    let rejection = Rejection::AnswerForgotten { revision: 9 };
+    let rejection = Rejection::ResponseUnavailable { revision: 9 };
     let forgotten = Outcome { revision: 9, result: OutcomeResult::Rejected(rejection) };
     assert_eq!(outcome(80_000).counted_in(&inflight), forgotten);
     assert_eq!(outcome(10_000).counted_in(&inflight), outcome(10_000));
@@ -225,7 +225,7 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
         Just(Rejection::KeyNotFound),
         any::<(i64, i64)>().prop_map(|(requested, oldest)| Rejection::Compacted { requested, oldest }),
         any::<(i64, i64)>().prop_map(|(requested, current)| Rejection::FutureRevision { requested, current }),
-        any::<i64>().prop_map(|revision| Rejection::AnswerForgotten { revision }),
+        any::<i64>().prop_map(|revision| Rejection::ResponseUnavailable { revision }),
         any::<u64>().prop_map(|member| Rejection::NoSpace { member }),
         any::<u64>().prop_map(|member| Rejection::Corrupt { member }),
         any::<(u64, u64)>()
@@ -353,9 +353,12 @@ fn cards_of_members_are_sent_as_the_format_has_it() {
         will_vote: Some(true),
     };
     let written = b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01";
-    sent(MemberChange::Write { id: 7, card }, written);
+    sent(MemberChange::Write { id: 7, attributes: card }, written);
     sent(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
-    let moved = MemberChange::Move { expected: None, next: Some(MemberMove { id: 7, addr: "a".to_owned() }) };
+    let moved = MemberChange::UpdateAddress {
+        expected: None,
+        next: Some(MemberMove { id: 7, addr: "a".to_owned() }),
+    };
     let proposal = Command::of(Write::Member(moved)).encode();
     assert_eq!(&proposal.as_bytes()[..], b"\x01\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
 }
@@ -364,7 +367,7 @@ fn cards_of_members_are_sent_as_the_format_has_it() {
 fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
     let with = |token: &'static str, now: u64, command: Command| {
         let idempotency =
-            Idempotency { token: token.into(), proposed_at_ms: now, expires_at_ms: now + 9, stamp: None };
+            Idempotency { key: token.into(), proposed_at_ms: now, expires_at_ms: now + 9, stamp: None };
         Command { idempotency: Some(idempotency), ..command }.encode().fingerprint()
     };
     let put = || Command::put("k", "v");
@@ -399,7 +402,7 @@ fn transactions_are_nested_only_so_deep() {
 #[test]
 fn stamp_follows_the_idempotency_key_and_is_not_fingerprinted() {
     let encode = |stamp| {
-        let idempotency = Idempotency { token: "t".into(), proposed_at_ms: 1, expires_at_ms: 9, stamp };
+        let idempotency = Idempotency { key: "t".into(), proposed_at_ms: 1, expires_at_ms: 9, stamp };
         Command { idempotency: Some(idempotency), ..Command::put("k", "v") }.encode()
     };
     let (plain, stamped) = (encode(None), encode(Some(7)));

@@ -29,22 +29,22 @@ pub struct ArchiveConfig {
 impl ArchiveConfig {
     /// The archive that the options ask for, if they do. Reads the key, and nothing of the target.
     pub(super) fn from_options(options: &Options) -> Result<Option<Self>, ConfigError> {
-        let seconds = named!(options.backup_interval_seconds).within(1..=3_600)?;
-        let days = named!(options.backup_keep_days).within(1..=36_500)?;
-        let Some(target) = &options.backup_to else {
-            return match &options.backup_key_file {
+        let seconds = named!(options.archive_interval_seconds).within(1..=3_600)?;
+        let days = named!(options.archive_retention_days).within(1..=36_500)?;
+        let Some(target) = &options.archive_url else {
+            return match &options.archive_key_file {
                 Some(path) => {
-                    let bound = "backup_to is not set, so there is nothing to seal; set it too";
-                    Err(ConfigError::value("backup_key_file", path.display(), bound))
+                    let bound = "archive_url is not set, so there is nothing to seal; set it too";
+                    Err(ConfigError::value("archive_key_file", path.display(), bound))
                 }
                 None => Ok(None),
             };
         };
         check_target(target)?;
-        let key_file = options.backup_key_file.clone();
+        let key_file = options.archive_key_file.clone();
         let read = |path: &PathBuf| {
             let key = Key::read(path);
-            key.map_err(|error| ConfigError::value("backup_key_file", path.display(), error.to_string()))
+            key.map_err(|error| ConfigError::value("archive_key_file", path.display(), error.to_string()))
         };
         Ok(Some(Self {
             target: target.clone(),
@@ -66,10 +66,10 @@ impl ArchiveConfig {
         let target = Target::normalize(&self.target).unwrap_or_else(|_| self.target.clone());
         let key = self.key.as_ref().map(|key| format!("key with fingerprint {}", key.fingerprint()));
         [
-            ("backup_to", Target::redact(&target)),
-            ("backup_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
-            ("backup_keep_days", (self.keep.as_secs() / DAY_SECONDS).to_string()),
-            ("backup_interval_seconds", self.interval.as_secs().to_string()),
+            ("archive_url", Target::redact(&target)),
+            ("archive_key_file", key.unwrap_or_else(|| UNSET.to_owned())),
+            ("archive_retention_days", (self.keep.as_secs() / DAY_SECONDS).to_string()),
+            ("archive_interval_seconds", self.interval.as_secs().to_string()),
         ]
     }
 }
@@ -87,7 +87,7 @@ fn check_target(target: &str) -> Result<(), ConfigError> {
     if is_right {
         Ok(())
     } else {
-        Err(ConfigError::value("backup_to", format!("{:?}", Target::redact(target)), bound))
+        Err(ConfigError::value("archive_url", format!("{:?}", Target::redact(target)), bound))
     }
 }
 

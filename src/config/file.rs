@@ -10,8 +10,8 @@ use toml::de::{DeTable, DeValue, Deserializer};
 
 use super::{ConfigError, Options};
 
-/// Tables that may hold the options whose names begin with theirs: `to` in `[backup]` is `backup_to`.
-const TABLES: [&str; 1] = ["backup"];
+/// Tables that may hold the options whose names begin with theirs: `url` in `[archive]` is `archive_url`.
+const TABLES: [&str; 1] = ["archive"];
 
 /// The byte at which the file is wrong, and why.
 type Fault = (usize, String);
@@ -48,7 +48,7 @@ pub(super) fn read_file(path: &Path) -> Result<Options, ConfigError> {
         &mut options.peer_trusted_ca_file,
         &mut options.peer_client_crl_file,
         &mut options.peer_crl_file,
-        &mut options.backup_key_file,
+        &mut options.archive_key_file,
     ] {
         *file = file.take().map(|file| path.with_file_name("").join(file));
     }

@@ -1,4 +1,4 @@
-//! Limits: how much requests may take, and how often a user may call, as the option `limit` says.
+//! Limits: how much requests may take, and how often a user may call, as the option `rate_limit` says.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,7 +64,7 @@ impl Limits {
             max_inflight_bytes: named!(options.max_inflight_bytes).size(1..=1 << 40)?,
             max_user_inflight_requests: named!(options.max_user_inflight_requests).count(0..=1_000_000)?,
             max_user_inflight_bytes: named!(options.max_user_inflight_bytes).size(0..=1 << 40)?,
-            rates: options.limit.clone().unwrap_or_default(),
+            rates: options.rate_limit.clone().unwrap_or_default(),
             request_timeout: named!(options.request_timeout_ms).millis(1..=HOUR_MS)?,
         };
         limits.validate().map(|()| limits)
@@ -132,14 +132,14 @@ pub struct RateLimit {
     pub user: String,
     /// The calls that count; without it all do, together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub calls: Option<CallKind>,
+    pub class: Option<CallKind>,
     /// The calls in a second. After a pause, as many may come at once.
     pub per_second: u32,
 }
 
 impl RateLimit {
     fn validate(&self) -> Result<(), ConfigError> {
-        let refused = |bound: &str| Err(ConfigError::value("limit", self, bound));
+        let refused = |bound: &str| Err(ConfigError::value("rate_limit", self, bound));
         if self.user.is_empty() {
             return refused("user must be a name, or * for each caller");
         }
@@ -154,8 +154,8 @@ impl fmt::Display for RateLimit {
     /// As it is written on the command line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "user={}", self.user)?;
-        if let Some(calls) = self.calls {
-            write!(f, ",calls={}", calls.name())?;
+        if let Some(calls) = self.class {
+            write!(f, ",class={}", calls.name())?;
         }
         write!(f, ",per_second={}", self.per_second)
     }
@@ -170,7 +170,7 @@ impl FromStr for RateLimit {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let is_known = match name.trim() {
                 "user" => user.replace(value.trim().to_owned()).is_none(),
-                "calls" => {
+                "class" => {
                     let kind = CallKind::ALL.into_iter().find(|kind| kind.name() == value.trim());
                     kind.is_some() && std::mem::replace(&mut calls, kind).is_none()
                 }
@@ -183,13 +183,13 @@ impl FromStr for RateLimit {
             if !is_known {
                 let kinds = CallKind::ALL.map(CallKind::name).join(", ");
                 return Err(format!(
-                    "{part:?} is not part of a limit; write user=ci,calls=writes,per_second=100, where calls are one of {kinds}, or left out for all"
+                    "{part:?} is not part of a limit; write user=ci,class=writes,per_second=100, where class is one of {kinds}, or left out for all"
                 ));
             }
         }
         match (user, per_second) {
-            (Some(user), Some(per_second)) => Ok(Self { user, calls, per_second }),
-            _ => Err(format!("{text:?} needs user and per_second, as user=ci,calls=writes,per_second=100")),
+            (Some(user), Some(per_second)) => Ok(Self { user, class: calls, per_second }),
+            _ => Err(format!("{text:?} needs user and per_second, as user=ci,class=writes,per_second=100")),
         }
     }
 }
@@ -200,18 +200,18 @@ mod tests {
 
     #[test]
     fn a_limit_is_read_as_it_is_written() {
-        for text in ["user=ci,calls=writes,per_second=100", "user=*,per_second=5"] {
+        for text in ["user=ci,class=writes,per_second=100", "user=*,per_second=5"] {
             assert_eq!(text.parse::<RateLimit>().unwrap().to_string(), text);
         }
         let spaced: RateLimit = " per_second = 7, user = a b ".parse().unwrap();
-        assert_eq!(spaced, RateLimit { user: "a b".to_owned(), calls: None, per_second: 7 });
+        assert_eq!(spaced, RateLimit { user: "a b".to_owned(), class: None, per_second: 7 });
         for wrong in [
             "",
             "ci",
             "user=ci",
             "per_second=1",
             "user=ci,per_second=-1",
-            "user=ci,calls=puts,per_second=1",
+            "user=ci,class=puts,per_second=1",
             "user=ci,user=cd,per_second=1",
         ] {
             assert!(wrong.parse::<RateLimit>().unwrap_err().contains("per_second="), "{wrong}");

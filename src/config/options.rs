@@ -271,9 +271,9 @@ options! {
     #[arg(env = "KVORUM_MAX_USER_INFLIGHT_BYTES", value_name = "BYTES", help_heading = LIMITS)]
     max_user_inflight_bytes: ByteSize = Some(ByteSize(0));
 
-    /// Calls of one user that the node carries out in a second, such as `user=ci,calls=writes,per_second=100`; separated by semicolons, `*` is each caller by itself, and none are limited without it
-    #[arg(env = "KVORUM_LIMIT", value_name = "LIMIT;…", value_delimiter = ';', help_heading = LIMITS)]
-    limit: Vec<RateLimit> = None;
+    /// Calls of one user that the node carries out in a second, such as `user=ci,class=writes,per_second=100`; separated by semicolons, `*` is each caller by itself, and none are limited without it
+    #[arg(env = "KVORUM_RATE_LIMIT", value_name = "LIMIT;…", value_delimiter = ';', help_heading = LIMITS)]
+    rate_limit: Vec<RateLimit> = None;
 
     /// Time after which a request is answered with a time-out (default 5000)
     #[arg(env = "KVORUM_REQUEST_TIMEOUT_MS", value_name = "MS", help_heading = LIMITS)]
@@ -316,24 +316,24 @@ options! {
     snapshot_log_entries: u64 = Some(100_000);
 
     /// Log entries kept behind a snapshot, so that a node that was away briefly needs none (default 20000)
-    #[arg(env = "KVORUM_LOG_ENTRIES_TO_KEEP", value_name = "N", help_heading = RAFT)]
-    log_entries_to_keep: u64 = Some(20_000);
+    #[arg(env = "KVORUM_RAFT_LOG_ENTRIES_TO_KEEP", value_name = "N", help_heading = RAFT)]
+    raft_log_entries_to_keep: u64 = Some(20_000);
 
     /// Bytes of the log after which a node builds its next snapshot, if its entries are large (default 128MiB)
     #[arg(env = "KVORUM_SNAPSHOT_LOG_BYTES", value_name = "BYTES", help_heading = RAFT)]
     snapshot_log_bytes: ByteSize = Some(ByteSize(128 << 20));
 
     /// Bytes of the log kept behind a snapshot at most (default 64MiB)
-    #[arg(env = "KVORUM_LOG_BYTES_TO_KEEP", value_name = "BYTES", help_heading = RAFT)]
-    log_bytes_to_keep: ByteSize = Some(ByteSize(64 << 20));
+    #[arg(env = "KVORUM_RAFT_LOG_BYTES_TO_KEEP", value_name = "BYTES", help_heading = RAFT)]
+    raft_log_bytes_to_keep: ByteSize = Some(ByteSize(64 << 20));
 
     /// Bytes per second that sending snapshots may take; 0 is no bound (default 32MiB)
     #[arg(env = "KVORUM_SNAPSHOT_RATE_BYTES_PER_SECOND", value_name = "BYTES", help_heading = RAFT)]
     snapshot_rate_bytes_per_second: ByteSize = Some(ByteSize(32 << 20));
 
     /// Memory for the newest log entries, which replication and apply read (default 8MiB)
-    #[arg(env = "KVORUM_LOG_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
-    log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
+    #[arg(env = "KVORUM_RAFT_LOG_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
+    raft_log_cache_bytes: ByteSize = Some(ByteSize(8 << 20));
 
     /// Memory for blocks of the state that were read, a quarter of it for records that were written lately (default 128MiB)
     #[arg(env = "KVORUM_BLOCK_CACHE_BYTES", value_name = "BYTES", help_heading = RESOURCES)]
@@ -360,8 +360,8 @@ options! {
     auto_compaction_retention: CompactionRetention = None;
 
     /// Time between two comparisons of this node's data with the others', by which a damaged node finds itself and has its data sent anew; 0 is none (default 30000)
-    #[arg(env = "KVORUM_COMPARE_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
-    compare_interval_ms: Millis = Some(Millis(30_000));
+    #[arg(env = "KVORUM_CORRUPT_CHECK_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
+    corrupt_check_interval_ms: Millis = Some(Millis(30_000));
 
     /// Seconds between two readings of all the state's files, by which damage is found while others have good copies; 0 is none (default 86400)
     #[arg(env = "KVORUM_SCRUB_INTERVAL_SECONDS", value_name = "S", help_heading = RESOURCES)]
@@ -376,20 +376,20 @@ options! {
     raft_workers: u64 = Some(0);
 
     /// Archive of all that the cluster does, from which any moment can be restored: a bucket (`s3://BUCKET/PREFIX`), or a folder that all nodes share; none without it
-    #[arg(env = "KVORUM_BACKUP_TO", value_name = "TARGET", help_heading = BACKUPS)]
-    backup_to: String = None;
+    #[arg(env = "KVORUM_ARCHIVE_URL", value_name = "TARGET", help_heading = BACKUPS)]
+    archive_url: String = None;
 
     /// Seconds between two additions to the archive, which is what is lost with the cluster (default 5)
-    #[arg(env = "KVORUM_BACKUP_INTERVAL_SECONDS", value_name = "S", help_heading = BACKUPS)]
-    backup_interval_seconds: Seconds = Some(Seconds(5));
+    #[arg(env = "KVORUM_ARCHIVE_INTERVAL_SECONDS", value_name = "S", help_heading = BACKUPS)]
+    archive_interval_seconds: Seconds = Some(Seconds(5));
 
     /// Days within which every moment can be restored from the archive (default 14)
-    #[arg(env = "KVORUM_BACKUP_KEEP_DAYS", value_name = "DAYS", help_heading = BACKUPS)]
-    backup_keep_days: Days = Some(Days(14));
+    #[arg(env = "KVORUM_ARCHIVE_RETENTION_DAYS", value_name = "DAYS", help_heading = BACKUPS)]
+    archive_retention_days: Days = Some(Days(14));
 
     /// File with the key with which the archive is sealed, 64 hexadecimal digits; keep a copy of it outside of the cluster
-    #[arg(env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE", help_heading = BACKUPS)]
-    backup_key_file: PathBuf = None;
+    #[arg(env = "KVORUM_ARCHIVE_KEY_FILE", value_name = "FILE", help_heading = BACKUPS)]
+    archive_key_file: PathBuf = None;
 }
 
 /// How a node encodes what it sends to its peers.

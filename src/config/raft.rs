@@ -22,11 +22,11 @@ pub struct RaftConfig {
     /// Applied log entries after which the next snapshot is built.
     pub snapshot_log_entries: u64,
     /// Log entries kept behind a snapshot.
-    pub log_entries_to_keep: u64,
+    pub raft_log_entries_to_keep: u64,
     /// Bytes of the log after which the next snapshot is built.
     pub snapshot_log_bytes: u64,
     /// Bytes of the log kept behind a snapshot at most.
-    pub log_bytes_to_keep: u64,
+    pub raft_log_bytes_to_keep: u64,
     /// Bytes per second that sending snapshots may take; `None` is no bound.
     pub snapshot_rate_bytes_per_second: Option<NonZeroU64>,
     /// Threads that run Raft, at least one.
@@ -59,9 +59,9 @@ impl RaftConfig {
             election_timeout_min: Duration::from_millis(min),
             election_timeout_max: named!(options.election_timeout_max_ms).millis(1..=600_000)?,
             snapshot_log_entries: named!(options.snapshot_log_entries).within(1..=1_000_000_000)?,
-            log_entries_to_keep: named!(options.log_entries_to_keep).within(0..=1_000_000_000)?,
+            raft_log_entries_to_keep: named!(options.raft_log_entries_to_keep).within(0..=1_000_000_000)?,
             snapshot_log_bytes: named!(options.snapshot_log_bytes).bytes(1 << 20..=1 << 40)?,
-            log_bytes_to_keep: named!(options.log_bytes_to_keep).bytes(0..=1 << 40)?,
+            raft_log_bytes_to_keep: named!(options.raft_log_bytes_to_keep).bytes(0..=1 << 40)?,
             snapshot_rate_bytes_per_second: NonZeroU64::new(rate),
             raft_workers: named!(options.raft_workers).zero_is(rafts_share(cores)).count(1..=256)?,
         })

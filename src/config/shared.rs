@@ -23,7 +23,7 @@ impl Config {
         ];
         match &self.archive {
             Some(archive) => settings.extend(archive.shared_settings()),
-            None => settings.push(("backup_to", UNSET.to_owned())),
+            None => settings.push(("archive_url", UNSET.to_owned())),
         }
         settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
@@ -76,9 +76,9 @@ mod tests {
                 "auto_compaction_retention = '0h'",
                 "auto_compaction_retention = 0\nauto_compaction_mode = 'revision'",
             ),
-            ("backup_to = 's3://b/p/'", "backup_to = 's3://b/p'\nbackup_keep_days = 14"),
-            ("backup_to = 'file:///mnt/b/'", "backup_to = '/mnt//./b'"),
-            ("backup_keep_days = 3", ""),
+            ("archive_url = 's3://b/p/'", "archive_url = 's3://b/p'\narchive_retention_days = 14"),
+            ("archive_url = 'file:///mnt/b/'", "archive_url = '/mnt//./b'"),
+            ("archive_retention_days = 3", ""),
         ] {
             assert_eq!(settings(one), settings(other), "{one}");
         }
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn each_shared_option_changes_its_setting() {
         for (file, name, value) in [
-            ("", "backup_to", UNSET),
+            ("", "archive_url", UNSET),
             ("", "auto_compaction_retention", UNSET),
             ("quota_bytes = 2147483648", "quota_bytes", "2GiB"),
             ("idempotency_ttl_ms = 5", "idempotency_ttl_ms", "5"),
@@ -98,10 +98,10 @@ mod tests {
                 "auto_compaction_retention",
                 "24 revisions",
             ),
-            ("backup_to = '/b'", "backup_key_file", UNSET),
-            ("backup_to = '/b'\nbackup_keep_days = 3", "backup_keep_days", "3"),
-            ("backup_to = '/b'\nbackup_interval_seconds = 9", "backup_interval_seconds", "9"),
-            ("backup_to = 's3://id:pass/word@b/p'", "backup_to", "s3://***@b/p"),
+            ("archive_url = '/b'", "archive_key_file", UNSET),
+            ("archive_url = '/b'\narchive_retention_days = 3", "archive_retention_days", "3"),
+            ("archive_url = '/b'\narchive_interval_seconds = 9", "archive_interval_seconds", "9"),
+            ("archive_url = 's3://id:pass/word@b/p'", "archive_url", "s3://***@b/p"),
         ] {
             assert_eq!(settings(file)[name], value, "{file}");
         }
@@ -114,10 +114,10 @@ mod tests {
         let with_key = |name: &str, digits: &str| {
             let path = dir.path().join(name);
             std::fs::write(&path, digits.repeat(32)).unwrap();
-            settings(&format!("backup_to = '/b'\nbackup_key_file = '{}'", path.display()))
+            settings(&format!("archive_url = '/b'\narchive_key_file = '{}'", path.display()))
         };
         assert_eq!(with_key("one", "ab"), with_key("other", "AB"));
         assert_ne!(with_key("one", "ab"), with_key("one", "ac"));
-        assert!(!with_key("one", "ab")["backup_key_file"].contains("abab"));
+        assert!(!with_key("one", "ab")["archive_key_file"].contains("abab"));
     }
 }

@@ -12,7 +12,7 @@ pub const LEAST_QUOTA_BYTES: u64 = 4 << 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
     /// Memory for the newest log entries.
-    pub log_cache_bytes: usize,
+    pub raft_log_cache_bytes: usize,
     /// Memory for blocks of the state that were read, a quarter of it for records that were written lately.
     pub block_cache_bytes: usize,
     /// Memory for writes to the state that are not yet in its files.
@@ -25,7 +25,7 @@ pub struct StorageConfig {
     pub kept_history: Option<KeptHistory>,
     /// Time between two comparisons of the node's data with the others'; `None` if it neither compares nor
     /// rebuilds it.
-    pub compare_interval: Option<Duration>,
+    pub corrupt_check_interval: Option<Duration>,
     /// Time between two readings of all the state's files; `None` if nobody does that.
     pub scrub_interval: Option<Duration>,
 }
@@ -42,13 +42,15 @@ impl StorageConfig {
         // Zero stands for never.
         let unless_zero = |interval: Duration| Some(interval).filter(|interval| !interval.is_zero());
         Ok(Self {
-            log_cache_bytes: named!(options.log_cache_bytes).size(1 << 20..=1 << 40)?,
+            raft_log_cache_bytes: named!(options.raft_log_cache_bytes).size(1 << 20..=1 << 40)?,
             block_cache_bytes: named!(options.block_cache_bytes).size(1 << 20..=1 << 40)?,
             write_buffer_bytes: named!(options.write_buffer_bytes).size(1 << 20..=1 << 40)?,
             disk_reserve_bytes: named!(options.disk_reserve_bytes).bytes(0..=1 << 50)?,
             quota_bytes,
             kept_history: KeptHistory::from_options(options)?,
-            compare_interval: unless_zero(named!(options.compare_interval_ms).millis(0..=HOUR_MS)?),
+            corrupt_check_interval: unless_zero(
+                named!(options.corrupt_check_interval_ms).millis(0..=HOUR_MS)?,
+            ),
             scrub_interval: unless_zero(Duration::from_secs(scrub_seconds)),
         })
     }

@@ -245,7 +245,7 @@ fn a_data_folder_knows_the_id_of_its_node() {
         Config::load(args(&[&["--data-dir", folder], flags].concat())).map(|config| config.id)
     };
     assert!(matches!(id(&[]), Err(ConfigError::Missing { option: "id" })));
-    fs::write(&identity, r#"{"format":1,"node_id":7,"refounds":true}"#).expect("a file is written");
+    fs::write(&identity, r#"{"format":1,"node_id":7,"force_new_cluster":true}"#).expect("a file is written");
     assert_eq!(id(&[]).expect("the folder has one"), 7);
     assert_eq!(id(&["--id", "8"]).expect("valid"), 8);
     let printed = Config::print(args(&["--data-dir", folder])).expect("valid");
@@ -277,7 +277,7 @@ fn value_out_of_bounds_names_option_value_and_bound() {
         ),
         ("--request-timeout-ms", "0", "request_timeout_ms is 0: must be from 1 to 3600000"),
         ("--raft-workers", "257", "raft_workers is 257: must be from 1 to 256"),
-        ("--log-cache-bytes", "1KiB", "log_cache_bytes is 1024: must be from 1MiB to 1024GiB"),
+        ("--raft-log-cache-bytes", "1KiB", "raft_log_cache_bytes is 1024: must be from 1MiB to 1024GiB"),
         ("--snapshot-rate-bytes-per-second", "1", "must be 0 (no bound) or from 64KiB to 1024GiB"),
         ("--http-addr", "21001", "http_addr is \"21001\": must be HOST:PORT"),
         ("--http-addr", "::1:21001", "must be HOST:PORT"),
@@ -516,26 +516,26 @@ fn retention_that_says_nothing_in_its_mode_is_refused() {
 fn an_archive_is_asked_for_by_one_option_also_in_a_table() {
     let archive = |flags: &[&str]| load(flags).expect("valid").archive;
     assert_eq!(archive(&[]), None);
-    let found = archive(&["--backup-to", "s3://backups/kv"]).expect("there is one");
+    let found = archive(&["--archive-url", "s3://backups/kv"]).expect("there is one");
     assert_eq!(found.target, "s3://backups/kv");
     assert_eq!((found.interval, found.keep), (Duration::from_secs(5), Duration::from_secs(14 * 86_400)));
     assert!(found.key.is_none());
     for text in [
-        "backup_to = \"/mnt/backups\"\nbackup_keep_days = 30\n",
-        "backup.to = \"/mnt/backups\"\nbackup.keep_days = 30\n",
-        "[backup]\nto = \"/mnt/backups\"\nkeep_days = 30\n",
+        "archive_url = \"/mnt/backups\"\narchive_retention_days = 30\n",
+        "archive.url = \"/mnt/backups\"\narchive.retention_days = 30\n",
+        "[archive]\nurl = \"/mnt/backups\"\nretention_days = 30\n",
     ] {
         let (_dir, path) = file(text);
         let found = archive(&["--config", &path]).expect("there is one");
         assert_eq!((found.target.as_str(), found.keep.as_secs()), ("/mnt/backups", 30 * 86_400), "{text}");
-        let other = archive(&["--config", &path, "--backup-to", "s3://b"]).expect("there is one");
+        let other = archive(&["--config", &path, "--archive-url", "s3://b"]).expect("there is one");
         assert_eq!((other.target.as_str(), other.keep), ("s3://b", found.keep), "{text}");
     }
     for (text, expected) in [
-        ("id = 1\n[backup]\ntoo = 1\n", ", line 3: unknown field `backup_too`"),
-        ("[backup]\nkeep_days = \"ten\"\n", ", line 2: keep_days: "),
-        ("backup_to = \"/a\"\n[backup]\nto = \"/b\"\n", ", line 3: to: backup_to is set twice"),
-        ("backup = 1\n", ", line 1: unknown field `backup`"),
+        ("id = 1\n[archive]\ntoo = 1\n", ", line 3: unknown field `archive_too`"),
+        ("[archive]\nretention_days = \"ten\"\n", ", line 2: retention_days: "),
+        ("archive_url = \"/a\"\n[archive]\nurl = \"/b\"\n", ", line 3: url: archive_url is set twice"),
+        ("archive = 1\n", ", line 1: unknown field `archive`"),
     ] {
         let (_dir, path) = file(text);
         let message = refusal(&["--config", &path]);
@@ -546,35 +546,35 @@ fn an_archive_is_asked_for_by_one_option_also_in_a_table() {
 #[test]
 fn an_archive_that_can_not_be_is_refused() {
     for target in ["", "s3://", "s3:///kv", "gs://backups", "file://mnt/backups"] {
-        let message = refusal(&[&format!("--backup-to={target}")]);
-        assert!(message.starts_with(&format!("backup_to is {target:?}: must be a bucket")), "{message}");
+        let message = refusal(&[&format!("--archive-url={target}")]);
+        assert!(message.starts_with(&format!("archive_url is {target:?}: must be a bucket")), "{message}");
     }
-    let message = refusal(&["--backup-key-file", "/k"]);
-    assert!(message.contains("backup_key_file is /k: backup_to is not set"), "{message}");
-    let message = refusal(&["--backup-to", "/b", "--backup-key-file", "/no/such/file"]);
-    assert!(message.starts_with("backup_key_file is /no/such/file: "), "{message}");
+    let message = refusal(&["--archive-key-file", "/k"]);
+    assert!(message.contains("archive_key_file is /k: archive_url is not set"), "{message}");
+    let message = refusal(&["--archive-url", "/b", "--archive-key-file", "/no/such/file"]);
+    assert!(message.starts_with("archive_key_file is /no/such/file: "), "{message}");
 
     let (_dir, path) = file(&format!("{}\n", "0af1".repeat(16)));
-    let sealed = load(&["--backup-to", "/b", "--backup-key-file", &path]).expect("valid").archive;
+    let sealed = load(&["--archive-url", "/b", "--archive-key-file", &path]).expect("valid").archive;
     assert!(sealed.as_ref().is_some_and(|archive| archive.key.is_some()));
     assert!(!format!("{sealed:?}").contains("0af1"));
 }
 
 #[test]
 fn limits_of_rate_are_tables_in_the_file_and_texts_elsewhere() {
-    let writes = RateLimit { user: "ci".to_owned(), calls: Some(CallKind::Writes), per_second: 100 };
-    let expected = [writes, RateLimit { user: EACH.to_owned(), calls: None, per_second: 5 }];
-    let given = ["--limit", "user=ci,calls=writes,per_second=100;user=*,per_second=5"];
+    let writes = RateLimit { user: "ci".to_owned(), class: Some(CallKind::Writes), per_second: 100 };
+    let expected = [writes, RateLimit { user: EACH.to_owned(), class: None, per_second: 5 }];
+    let given = ["--rate-limit", "user=ci,class=writes,per_second=100;user=*,per_second=5"];
     assert_eq!(load(&given).expect("valid").limits.rates, expected);
     let (_dir, path) = file(
-        "id = 1\n[[limit]]\nuser = \"ci\"\ncalls = \"writes\"\nper_second = 100\n[[limit]]\nuser = \"*\"\nper_second = 5\n",
+        "id = 1\n[[rate_limit]]\nuser = \"ci\"\nclass = \"writes\"\nper_second = 100\n[[rate_limit]]\nuser = \"*\"\nper_second = 5\n",
     );
     assert_eq!(load(&["--config", &path]).expect("valid").limits.rates, expected);
     let (_dir, printed) = file(&Config::print(node(&given)).expect("valid"));
     let read = Config::load(args(&["--config", &printed])).expect("the printed file is valid");
     assert_eq!(read.limits.rates, expected);
-    let message = refusal(&["--limit", "user=ci,per_second=0"]);
-    assert_eq!(message, "limit is user=ci,per_second=0: per_second must be from 1 to 1000000");
+    let message = refusal(&["--rate-limit", "user=ci,per_second=0"]);
+    assert_eq!(message, "rate_limit is user=ci,per_second=0: per_second must be from 1 to 1000000");
 }
 
 #[test]

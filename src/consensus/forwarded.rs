@@ -98,7 +98,7 @@ fn fit_in(outcome: Outcome, room: &mut usize) -> Outcome {
         return outcome;
     }
     let revision = outcome.revision;
-    Outcome { revision, result: OutcomeResult::Rejected(Rejection::AnswerForgotten { revision }) }
+    Outcome { revision, result: OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision }) }
 }
 
 /// Bytes of an operation's answer in a message, and of a key's record, besides

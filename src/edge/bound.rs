@@ -1,6 +1,6 @@
 //! The bounds by which a node refuses calls for the sake of others.
 //!
-//! Each has one name, which stands in the error, in the metric `calls_refused_total` and in the table of
+//! Each has one name, which stands in the error, in the metric `requests_rejected_total` and in the table of
 //! `docs/how-to/operations.md`, "Overload".
 
 /// A bound that may refuse a call. The call was not carried out then.
@@ -58,19 +58,21 @@ impl Bound {
     /// The name, and what a node has when the bound is reached.
     pub const fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::Strangers => ("strangers", "too many calls of callers who have not logged in"),
-            Self::Requests => ("requests", "too many requests in flight"),
-            Self::Memory => ("memory", "too many bytes in flight, or this caller's take too much of them"),
-            Self::Places => ("places", "too many calls in progress"),
-            Self::Share => ("share", "too many calls of this caller in progress"),
-            Self::Time => ("time", "too many writes to answer this one in time"),
+            Self::Strangers => ("unauthenticated", "too many calls of callers who have not logged in"),
+            Self::Requests => ("inflight_requests", "too many requests in flight"),
+            Self::Memory => {
+                ("inflight_bytes", "too many bytes in flight, or this caller's take too much of them")
+            }
+            Self::Places => ("concurrency", "too many calls in progress"),
+            Self::Share => ("fair_share", "too many calls of this caller in progress"),
+            Self::Time => ("deadline", "too many writes to answer this one in time"),
             Self::Rate => ("rate", "more calls of this caller than its limit allows"),
-            Self::User => ("user", "too much of this user in flight"),
+            Self::User => ("user_inflight", "too much of this user in flight"),
             Self::Streams => ("streams", "too many streams or watchers"),
-            Self::Waiting => ("waiting", "too many calls that wait for a lock or for leadership"),
-            Self::Backlog => ("backlog", "too many writes waiting for their outcome"),
-            Self::Renewals => ("renewals", "too many renewals of leases waiting"),
-            Self::Logins => ("logins", "too many passwords waiting to be checked"),
+            Self::Waiting => ("lock_waiters", "too many calls that wait for a lock or for leadership"),
+            Self::Backlog => ("pending_proposals", "too many writes waiting for their outcome"),
+            Self::Renewals => ("lease_keepalives", "too many renewals of leases waiting"),
+            Self::Logins => ("password_checks", "too many passwords waiting to be checked"),
             Self::Exports => ("exports", "too many backups or snapshots in progress"),
         }
     }

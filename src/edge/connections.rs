@@ -254,8 +254,8 @@ impl Connections {
         if warned.is_none_or(|at| at.elapsed() >= WARNING_PAUSE) {
             *warned = Some(Instant::now());
             tracing::warn!(
-                places = self.shares.clients,
-                refused,
+                limit = self.shares.clients,
+                rejected = refused,
                 "connections are refused, as clients have used up the limit on open files; raise `ulimit -n`"
             );
         }
@@ -272,7 +272,7 @@ impl Connections {
         out.gauge("connections", "Connections that clients and peers have made", open);
         out.gauge("connections_max", "The most connections before further ones are refused", self.most());
         let refused = "Connections that were refused because there were too many";
-        out.counter("connections_refused", refused, self.refused.load(Relaxed));
+        out.counter("connections_rejected", refused, self.refused.load(Relaxed));
         out.process_gauge("open_fds", "Files that the process has open", descriptors::open_files());
         out.process_gauge("max_fds", "Files that the process may have open", descriptors::limit());
     }
@@ -514,7 +514,7 @@ impl Link {
         is_alone: bool,
     ) -> Option<Standing> {
         let author =
-            self.of.asking().map_or(Some(Author::Anyone), |keeper| keeper.knows(shown(header), client));
+            self.of.asking().map_or(Some(Author::Anonymous), |keeper| keeper.knows(shown(header), client));
         if let Some(author) = author {
             return self.prove().then(|| Standing::Known { author, _busy: self.busy() });
         }

@@ -102,8 +102,8 @@ impl fmt::Display for Asker<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.author, self.from) {
             (Author::User { name, at: _ }, _) => write!(f, "the user {name:?}"),
-            (Author::Operator | Author::Anyone, Some(from)) => write!(f, "the client at {from}"),
-            (Author::Operator | Author::Anyone, None) => f.write_str("this caller"),
+            (Author::Operator | Author::Anonymous, Some(from)) => write!(f, "the client at {from}"),
+            (Author::Operator | Author::Anonymous, None) => f.write_str("this caller"),
         }
     }
 }
@@ -240,10 +240,10 @@ impl Gate {
         let inflight = "Bytes of requests and answers that count against max_inflight_bytes";
         out.gauge("inflight_bytes", inflight, self.memory().held());
         let taken = CallKind::ALL.map(|calls| {
-            let label = vec![("calls", calls.name().to_owned())];
+            let label = vec![("class", calls.name().to_owned())];
             (label, self.places.taken(calls))
         });
-        out.gauges("calls_in_progress", "Calls that are carried out, by their kind", taken);
+        out.gauges("requests_in_flight", "Calls that are carried out, by their kind", taken);
         self.refusals.figures(out);
         if let Some(visits) = &self.visits {
             visits.figures(out);
@@ -277,18 +277,18 @@ mod tests {
 
     #[test]
     fn a_refusal_says_who_is_limited_by_what_and_until_when() {
-        let rates = vec!["user=ci,calls=writes,per_second=2".parse().unwrap()];
+        let rates = vec!["user=ci,class=writes,per_second=2".parse().unwrap()];
         let gate = open(&Limits { max_inflight_requests: 256, rates, ..Limits::default() });
         let ci = Author::User { name: "ci".to_owned(), at: 1 };
         let user = Asker { author: &ci, from: None, holder: Holder::user("ci") };
         let from = [10, 0, 0, 1].into();
-        let client = Asker { author: &Author::Anyone, from: Some(from), holder: Holder::at(from) };
+        let client = Asker { author: &Author::Anonymous, from: Some(from), holder: Holder::at(from) };
         let told = |refused: Result<CallPermit<'_>, Error>| refused.err().unwrap().to_string();
 
         let _two = [gate.enter(CallKind::Writes, user).unwrap(), gate.enter(CallKind::Writes, user).unwrap()];
         let refused = told(gate.enter(CallKind::Writes, user));
         assert!(refused.starts_with("the user \"ci\" calls node 7 more often"), "{refused}");
-        assert!(refused.contains("(user=ci,calls=writes,per_second=2)"), "{refused}");
+        assert!(refused.contains("(user=ci,class=writes,per_second=2)"), "{refused}");
         assert!(refused.ends_with("it was not carried out, try again in 1 s"), "{refused}");
 
         let mut held = Vec::new();
@@ -305,15 +305,19 @@ mod tests {
         let late = gate.too_late(Duration::from_millis(12_300), Duration::from_secs(5));
         assert_eq!(
             late.to_string(),
-            "node 7 answers a write in 12.3 s now, and its caller waits for 5.0 s (bound: time); it was not carried out, try again in 8 s"
+            "node 7 answers a write in 12.3 s now, and its caller waits for 5.0 s (limit: deadline); it was not carried out, try again in 8 s"
         );
         assert_eq!(late.code(), "overloaded");
         let mut figures = Figures::default();
         gate.figures(&mut figures);
         let text = figures.encode(crate::metrics::Form::Classic);
-        for labels in [r#""writes",reason="time""#, r#""writes",reason="rate""#, r#""ranges",reason="share""#]
+        for labels in
+            [r#""writes",reason="deadline""#, r#""writes",reason="rate""#, r#""ranges",reason="fair_share""#]
         {
-            assert!(text.contains(&format!("kvorum_calls_refused_total{{calls={labels}}} 1\n")), "{text}");
+            assert!(
+                text.contains(&format!("kvorum_requests_rejected_total{{class={labels}}} 1\n")),
+                "{text}"
+            );
         }
     }
 }

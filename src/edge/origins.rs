@@ -29,7 +29,7 @@ pub const ANY: &str = "*";
 /// What pages may read of an answer besides its body.
 const EXPOSED: &str = "ETag, Retry-After, X-Kvorum-Revision, X-Kvorum-Create-Revision, X-Kvorum-Version, \
                        X-Kvorum-Lease, X-Kvorum-Stamp, X-Kvorum-Error";
-const METHODS: &str = "GET, HEAD, POST, PUT, DELETE";
+const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
 /// How long a browser may remember what it was allowed, in seconds.
 const REMEMBERED: &str = "600";
 
@@ -62,7 +62,7 @@ impl Refusal {
     pub fn code(&self) -> &'static str {
         match self {
             Self::Host(_) => "unknown_host",
-            Self::Origin(_) | Self::Page => "foreign_origin",
+            Self::Origin(_) | Self::Page => "origin_not_allowed",
         }
     }
 }
@@ -350,7 +350,7 @@ mod tests {
         let proxied = [host, ("origin", "https://kv.example.com"), own[1]];
         assert_eq!(judge("POST", &proxied), Ok(None));
         let unknown = [host, ("origin", "https://evil.example"), own[1]];
-        assert_eq!(judge("POST", &unknown).unwrap_err().code(), "foreign_origin");
+        assert_eq!(judge("POST", &unknown).unwrap_err().code(), "origin_not_allowed");
         assert_eq!(
             judge("POST", &[("host", "kv.example.com"), ("origin", "https://kv.example.com:443")]),
             Ok(None)
@@ -364,7 +364,7 @@ mod tests {
             ("sec-fetch-site", "same-site"),
         ] {
             let refusal = judge("POST", &[host, foreign]).unwrap_err();
-            assert_eq!(refusal.code(), "foreign_origin", "{foreign:?}");
+            assert_eq!(refusal.code(), "origin_not_allowed", "{foreign:?}");
         }
     }
 
@@ -419,7 +419,7 @@ mod tests {
         }
         for other in ["https://node1.example.net:21001", "http://node1.example.net", "http://localhost:3000"]
         {
-            assert_eq!(judge(Some(other)).unwrap_err().code(), "foreign_origin", "{other}");
+            assert_eq!(judge(Some(other)).unwrap_err().code(), "origin_not_allowed", "{other}");
         }
     }
 

@@ -58,10 +58,10 @@ impl Refusals {
     pub fn figures(&self, out: &mut Figures) {
         let counts = self.counts.iter().map(|(bound, calls, count)| {
             let calls = calls.map_or("requests", CallKind::name);
-            let labels = vec![("calls", calls.to_owned()), ("reason", bound.name().to_owned())];
+            let labels = vec![("class", calls.to_owned()), ("reason", bound.name().to_owned())];
             (labels, count.get())
         });
-        out.counters("calls_refused", "Calls refused for the sake of others, by kind and bound", counts);
+        out.counters("requests_rejected", "Calls refused for the sake of others, by kind and bound", counts);
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
             } else {
                 refusals.by(bound)
             };
-            assert!(error.to_string().contains(&format!("(bound: {name})")), "{error}");
+            assert!(error.to_string().contains(&format!("(limit: {name})")), "{error}");
             let mut figures = Figures::default();
             refusals.figures(&mut figures);
             let text = figures.encode(Form::Classic);

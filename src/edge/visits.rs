@@ -63,7 +63,7 @@ impl Inner {
             log.write(line, outcome, took);
         }
         tracing::debug!(
-            call = &*line.call,
+            method = &*line.call,
             keys = line.keys(),
             outcome,
             ?took,

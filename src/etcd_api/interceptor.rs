@@ -554,7 +554,7 @@ mod tests {
             (refusal.code(), refusal.message()),
             (Code::ResourceExhausted, "etcdserver: too many requests")
         );
-        assert_eq!(refusal.metadata().get("kvorum-bound").unwrap(), "requests");
+        assert_eq!(refusal.metadata().get("kvorum-limit").unwrap(), "inflight_requests");
         let revoke = "/etcdserverpb.Lease/LeaseRevoke";
         drop(admit(revoke, false).expect("others live by it"));
         admit(OTHER, true).unwrap().code = Some(Code::Ok);

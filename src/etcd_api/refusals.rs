@@ -12,7 +12,7 @@ pub(super) fn too_many(bound: Bound) -> Status {
 
 /// Names `bound` in the metadata of `status`, because clients compare its text.
 pub(super) fn refused_by(bound: Bound, mut status: Status) -> Status {
-    status.metadata_mut().insert("kvorum-bound", MetadataValue::from_static(bound.name()));
+    status.metadata_mut().insert("kvorum-limit", MetadataValue::from_static(bound.name()));
     status
 }
 

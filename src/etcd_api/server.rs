@@ -225,7 +225,7 @@ async fn serve(door: OpenDoor, api: EtcdApi, options: ServerOptions, mut phase: 
         api.close();
         let drained = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(options.shutdown_timeout, drained).await.is_err() {
-            tracing::info!(left = connections.len(), "cutting connections that did not end in time");
+            tracing::info!(remaining = connections.len(), "cutting connections that did not end in time");
         }
     }
     connections.shutdown().await;

@@ -41,10 +41,10 @@ const CODES: [&str; 17] = [
 pub(super) const OTHER: &str = "other";
 
 const OUR_NAMES: TallyNames = TallyNames {
-    counts: ("etcd_calls", "Calls of etcd's API that have ended, streams included"),
+    counts: ("etcd_requests", "Calls of etcd's API that have ended, streams included"),
     outcome: "code",
     times: (
-        "etcd_call_duration_seconds",
+        "etcd_request_duration_seconds",
         "Calls of etcd's API until the answer was made, streams until their end",
     ),
 };
@@ -174,12 +174,12 @@ impl Traffic {
     /// Adds the counts to the node's figures.
     pub fn figures(&self, out: &mut Figures) {
         out.gauge(
-            "etcd_calls_in_flight",
+            "etcd_requests_in_flight",
             "Simple calls of etcd's API that are being answered",
             self.inflight(),
         );
         let waiting = "Calls for locks and leadership that wait for others";
-        out.gauge("etcd_calls_waiting", waiting, self.waiting.taken());
+        out.gauge("etcd_requests_waiting", waiting, self.waiting.taken());
         let sorted: BTreeMap<_, _> = self.methods.iter().collect();
         let labeled =
             sorted.into_iter().map(|(path, calls)| (vec![("method", (*path).to_owned())], &*calls.tally));

@@ -102,7 +102,7 @@ mod tests {
         }
         assert_eq!(taken(), (0, 2));
         let (standing, third) = call().unwrap();
-        assert_eq!(third.begin().unwrap_err().metadata().get("kvorum-bound").unwrap(), "waiting");
+        assert_eq!(third.begin().unwrap_err().metadata().get("kvorum-limit").unwrap(), "lock_waiters");
         assert_eq!(taken(), (1, 2));
         drop((waiters, standing));
         assert_eq!(taken(), (0, 0));

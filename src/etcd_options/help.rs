@@ -98,7 +98,7 @@ pub(super) fn text() -> String {
         "{USAGE}
 Each flag has an environment variable too: ETCD_DATA_DIR stands for --data-dir.
 Options that etcd lacks are set by the variables of `kvorum serve`, such as
-KVORUM_BACKUP_TO. The manual (docs/reference/etcd-compatibility.md) has the details.
+KVORUM_ARCHIVE_URL. The manual (docs/reference/etcd-compatibility.md) has the details.
 
 Flags:
 {}

@@ -275,12 +275,12 @@ fn is_restored(folder: &Path) -> bool {
     #[derive(serde::Deserialize)]
     struct Identity {
         #[serde(default)]
-        refounds: bool,
+        force_new_cluster: bool,
     }
     // One that can't be read is told of by the next step.
     let identity = fs::read(folder.join("IDENTITY")).ok();
     let identity = identity.and_then(|text| serde_json::from_slice::<Identity>(&text).ok());
-    identity.is_some_and(|it| it.refounds) && !folder.join("IDENTITY.old").exists()
+    identity.is_some_and(|it| it.force_new_cluster) && !folder.join("IDENTITY.old").exists()
 }
 
 /// Refuses a folder that was restored to any member but `first`: with such folders each of them would make a
@@ -425,7 +425,7 @@ fn check_retention(values: &Values<'_>) -> Result<(), Refusal> {
 
 fn add_limits(values: &Values<'_>, options: &mut Options, notes: &mut Vec<String>) {
     options.snapshot_log_entries = values.number("snapshot-count");
-    options.log_entries_to_keep = values.number("snapshot-catchup-entries");
+    options.raft_log_entries_to_keep = values.number("snapshot-catchup-entries");
     options.max_txn_ops = values.number("max-txn-ops");
     if let Some(bytes) = values.number("max-request-bytes") {
         let value = bytes.min(MOST_VALUE_BYTES as u64);

@@ -312,7 +312,7 @@ fn of_all_members_of_a_list_one_begins_with_restored_data() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().to_str().unwrap();
     let identity = dir.path().join("IDENTITY");
-    fs::write(&identity, r#"{"format":1,"node_id":1,"refounds":true}"#).unwrap();
+    fs::write(&identity, r#"{"format":1,"node_id":1,"force_new_cluster":true}"#).unwrap();
     let list = "--initial-cluster=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380";
     let start = |more: &[&str]| {
         let members = [("a", "http://10.0.0.1:2380"), ("b", "http://10.0.0.2:2380")];

@@ -228,7 +228,7 @@ impl LocalNode {
 
     /// True if `command` repeats one whose outcome is known.
     pub(crate) fn is_remembered(&self, command: &Command) -> bool {
-        let token = command.idempotency.as_ref().map(|idempotency| &idempotency.token);
+        let token = command.idempotency.as_ref().map(|idempotency| &idempotency.key);
         token.is_some_and(|token| self.store.remembers(token).unwrap_or(true))
     }
 
@@ -295,7 +295,7 @@ impl LocalNode {
             Rejection::KeyNotFound => Error::KeyNotFound,
             Rejection::Compacted { requested, oldest } => Error::Compacted { requested, oldest },
             Rejection::FutureRevision { requested, current } => Error::FutureRevision { requested, current },
-            Rejection::AnswerForgotten { revision } => Error::AnswerLost {
+            Rejection::ResponseUnavailable { revision } => Error::AnswerLost {
                 revision,
                 reason: "it was too large to be kept or carried to another node, or too much is in flight to hold it",
             },

@@ -27,7 +27,7 @@ pub(crate) struct Soundness {
     /// When the others were asked last whether they suffice without the node.
     asked: Mutex<Option<Instant>>,
     /// When the data folder was rebuilt last, in milliseconds of Unix time.
-    pub(crate) rebuilt_ms: Option<u64>,
+    pub(crate) last_repair_ms: Option<u64>,
     /// True once the next start is to rebuild it.
     pub(crate) rebuilds: watch::Sender<bool>,
     /// Comparisons with other members.
@@ -53,7 +53,7 @@ impl Soundness {
         let last = Rebuilding::last(data);
         // The others did not suffice when the node started.
         let due = last.as_ref().filter(|last| rebuilds && last.is_due(data));
-        let damage = due.map(|last| last.damage.clone());
+        let damage = due.map(|last| last.corruption.clone());
         let asked = damage.is_some().then(Instant::now);
         Self {
             node: data.node_id(),
@@ -62,7 +62,7 @@ impl Soundness {
             found: Mutex::new(Found { damage, ..Found::default() }),
             is_undecided: AtomicBool::new(false),
             asked: Mutex::new(asked),
-            rebuilt_ms: last.filter(|last| last.stage == Stage::Done).map(|last| last.time_ms),
+            last_repair_ms: last.filter(|last| last.stage == Stage::Repaired).map(|last| last.time_ms),
             rebuilds: watch::Sender::new(false),
             comparisons: AtomicU64::new(0),
             scrubbed_bytes: AtomicU64::new(0),

@@ -83,7 +83,7 @@ impl Members {
         }
         // One that was started otherwise before is told by its number again.
         self.change_card(match own {
-            Some(card) => MemberChange::Write { id, card },
+            Some(card) => MemberChange::Write { id, attributes: card },
             None => MemberChange::Remove { id },
         })
         .await;
@@ -115,7 +115,7 @@ impl Members {
             };
             // Whoever does not run yet does not answer.
             let Ok(known) = self.probe(ANY_NODE, addr).await else { continue };
-            let request = ManageRequest::TakeIn { id: known.node_id, addr: addr.to_owned(), votes };
+            let request = ManageRequest::Admit { id: known.node_id, addr: addr.to_owned(), votes };
             match self.manage(request, self.node.patience()).await {
                 Ok(_) => tracing::info!(node = known.node_id, addr, "a member that was awaited has come"),
                 Err(error) => {

@@ -60,13 +60,13 @@ impl Census {
     /// Notes a node that is free.
     fn count(&mut self, known: Introduction, name: &str) {
         // A list may have two names for one node.
-        if !self.runs.insert(known.run) {
+        if !self.runs.insert(known.incarnation) {
             return;
         }
         let id = known.node_id;
         self.begun.extend(known.cluster_id);
-        self.beginner = self.beginner.or(known.has_begun.then_some(id));
-        if known.founds_at.is_some_and(|addr| self.voters.insert(id, addr).is_some()) {
+        self.beginner = self.beginner.or(known.bootstrap_started.then_some(id));
+        if known.bootstrap_addr.is_some_and(|addr| self.voters.insert(id, addr).is_some()) {
             self.obstacles.push(format!(
                 "{name} has the id {id}, and so has another node; start one of them with an id of its own and an empty data folder"
             ));
@@ -97,7 +97,7 @@ impl Members {
         let restored = self.node.config.restored_data();
         for (answer, Listed { id, name, addr }) in join_all(asked).await {
             let mut known = match answer {
-                Ok(known) if known.run == self.node.suffrage.run() => continue,
+                Ok(known) if known.incarnation == self.node.suffrage.run() => continue,
                 Ok(known) => known,
                 Err(error) => {
                     match error.wrong_port() {
@@ -118,11 +118,11 @@ impl Members {
                 census.obstacles.push(format!("{name} {obstacle}"));
                 continue;
             }
-            if known.plan != key {
+            if known.initial_cluster_key != key {
                 census.strays.push(name.clone());
             }
             if is_etcds {
-                known.founds_at = Some(addr.to_owned());
+                known.bootstrap_addr = Some(addr.to_owned());
             }
             census.count(known, &name);
         }
@@ -226,7 +226,7 @@ impl Members {
                 "this node's data folder was made when --initial-cluster had other URLs for it, of which its id {} comes; start it with an empty one",
                 own.node_id
             ))?;
-            own.founds_at = Some(planned.addr.clone());
+            own.bootstrap_addr = Some(planned.addr.clone());
         }
         Ok(own)
     }
@@ -234,7 +234,7 @@ impl Members {
 
 /// Whether the node that is `known` belongs to a cluster that has a log.
 fn is_formed(known: &Introduction) -> bool {
-    known.cluster_id.is_some() && (known.initialized || !known.is_invited)
+    known.cluster_id.is_some() && (known.initialized || !known.join_granted)
 }
 
 /// Why the node that is `known` does not fit this one, which has the `restored` data and the plan's `key`, if
@@ -253,7 +253,9 @@ fn why_not_restored_alike(known: &Introduction, restored: Option<&str>, key: Opt
         (Some(own), Some(other)) if own != other => {
             format!("was restored to {other}, and this node to {own}")
         }
-        (Some(_), Some(_)) if known.plan.as_deref() != key => "was restored for another cluster".to_owned(),
+        (Some(_), Some(_)) if known.initial_cluster_key.as_deref() != key => {
+            "was restored for another cluster".to_owned()
+        }
         (None, None) | (Some(_), Some(_)) => return None,
     };
     Some(format!(
@@ -272,7 +274,7 @@ fn why_not_free(known: &Introduction, id: Option<NodeId>, key: Option<&str>) -> 
         };
         return Some(format!("belongs to cluster {cluster}, which was formed before: {advice}"));
     }
-    if known.is_missed {
+    if known.lost_data_dir {
         let why = "is a member of another cluster and has lost its data folder; a leader lets it in again, or stop \
                    the members that call it";
         return Some(why.to_owned());
@@ -283,7 +285,7 @@ fn why_not_free(known: &Introduction, id: Option<NodeId>, key: Option<&str>) -> 
             known.node_id
         ));
     }
-    (key.is_some() && known.plan.as_deref() != key).then(|| {
+    (key.is_some() && known.initial_cluster_key.as_deref() != key).then(|| {
         "was started for another cluster; --initial-cluster, --initial-cluster-token and --initial-cluster-state=new must be the same for all members"
             .to_owned()
     })
@@ -298,7 +300,7 @@ mod tests {
     fn introduced(id: NodeId, more: &Value) -> Introduction {
         let mut known = json!({
             "node_id": id, "cluster_id": null, "initialized": false, "feature_level": 2,
-            "run": format!("run of {id}"), "plan": "k", "founds_at": format!("kv{id}:1"),
+            "incarnation": format!("run of {id}"), "initial_cluster_key": "k", "bootstrap_addr": format!("kv{id}:1"),
         });
         known.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         serde_json::from_value(known).unwrap()
@@ -308,14 +310,14 @@ mod tests {
     fn only_a_member_that_nobody_else_counts_on_is_free() {
         let obstacle = |more: Value| why_not_free(&introduced(1, &more), Some(1), Some("k"));
         assert_eq!(obstacle(json!({})), None);
-        assert_eq!(obstacle(json!({ "cluster_id": "7", "is_invited": true })), None);
+        assert_eq!(obstacle(json!({ "cluster_id": "7", "join_granted": true })), None);
         for (more, expected) in [
             (json!({ "cluster_id": "7" }), "belongs to cluster 7"),
             (json!({ "cluster_id": "7", "initialized": true }), "belongs to cluster 7"),
-            (json!({ "is_missed": true }), "has lost its data folder"),
+            (json!({ "lost_data_dir": true }), "has lost its data folder"),
             (json!({ "node_id": 2 }), "is node 2 and not 1"),
-            (json!({ "plan": "l" }), "was started for another cluster"),
-            (json!({ "plan": null }), "was started for another cluster"),
+            (json!({ "initial_cluster_key": "l" }), "was started for another cluster"),
+            (json!({ "initial_cluster_key": null }), "was started for another cluster"),
         ] {
             let found = obstacle(more).unwrap();
             assert!(found.contains(expected), "{found}");
@@ -327,11 +329,15 @@ mod tests {
         for (own, more, expected) in [
             (None, json!({}), None),
             (Some("a"), json!({ "restored": "a" }), None),
-            (Some("a"), json!({ "restored": "a", "cluster_id": "7", "is_invited": true }), None),
+            (Some("a"), json!({ "restored": "a", "cluster_id": "7", "join_granted": true }), None),
             (None, json!({ "restored": "a", "cluster_id": "7" }), None),
             (Some("a"), json!({ "restored": "a", "cluster_id": "7" }), Some("belongs to cluster 7")),
             (Some("a"), json!({ "restored": "b" }), Some("was restored to b, and this node to a")),
-            (Some("a"), json!({ "restored": "a", "plan": "l" }), Some("was restored for another cluster")),
+            (
+                Some("a"),
+                json!({ "restored": "a", "initial_cluster_key": "l" }),
+                Some("was restored for another cluster"),
+            ),
             (Some("a"), json!({}), Some("has no restored data, and this node has")),
             (None, json!({ "restored": "a" }), Some("has restored data, and this node has none")),
         ] {
@@ -342,9 +348,10 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_voter_founds_unless_another_has_begun_and_nobody_takes_over_from_one_that_is_missing() {
+    fn the_lowest_voter_founds_unless_another_bootstrap_started_and_nobody_takes_over_from_one_that_is_missing()
+     {
         let mut census = Census::default();
-        census.count(introduced(1, &json!({ "founds_at": null })), "a learner");
+        census.count(introduced(1, &json!({ "bootstrap_addr": null })), "a learner");
         census.count(introduced(2, &json!({})), "b");
         census.count(introduced(2, &json!({})), "b by another name");
         census.count(introduced(4, &json!({ "cluster_id": "0000000000000007" })), "d");
@@ -356,10 +363,13 @@ mod tests {
         let mut partial = Census { missing: vec!["c".to_owned()], ..census.clone() };
         assert_eq!((partial.majority(), partial.resumed()), ((2, 3), None));
 
-        census.count(introduced(3, &json!({ "cluster_id": "0000000000000007", "has_begun": true })), "c");
+        census.count(
+            introduced(3, &json!({ "cluster_id": "0000000000000007", "bootstrap_started": true })),
+            "c",
+        );
         assert_eq!((census.founder(), census.obstacles.len()), (Some(3), 0));
 
-        partial.count(introduced(2, &json!({ "run": "another" })), "e");
+        partial.count(introduced(2, &json!({ "incarnation": "another" })), "e");
         assert!(partial.obstacles[0].starts_with("e has the id 2, and so has another node"));
     }
 }

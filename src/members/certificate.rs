@@ -40,7 +40,7 @@ impl Members {
     /// Heeds the end of the certificate that this node shows to members, until which it has so many
     /// `seconds`; the first call counts.
     pub fn mind_certificate(self: &Arc<Self>, seconds: impl Fn() -> i64 + Send + Sync + 'static) {
-        if self.certificate_seconds.set(Box::new(seconds)).is_ok() {
+        if self.cert_expires_in_seconds.set(Box::new(seconds)).is_ok() {
             self.node.runtime.spawn(run(Arc::downgrade(self)));
         }
     }
@@ -73,9 +73,12 @@ impl Members {
         let (mut valid, mut successors) = (BTreeSet::new(), BTreeSet::new());
         for (id, answer) in join_all(asked).await {
             match answer {
-                Ok(it) if !it.abstains && it.certificate_seconds.is_none_or(|left| left >= LEAST_SECONDS) => {
+                Ok(it)
+                    if !it.cannot_vote
+                        && it.cert_expires_in_seconds.is_none_or(|left| left >= LEAST_SECONDS) =>
+                {
                     valid.insert(id);
-                    successors.extend(it.holding.map(|_| id));
+                    successors.extend(it.log_progress.map(|_| id));
                 }
                 // No connection to it is left. Its own certificate was looked at first, and was good.
                 Err(error) if error.is_for_ended_certificate() => {

@@ -173,7 +173,7 @@ impl Members {
         request: ManageRequest,
         patience: Duration,
     ) -> Result<ManageResponse, Error> {
-        if let ManageRequest::SeekVote { seeks } = request {
+        if let ManageRequest::SetWantsPromotion { wanted: seeks } = request {
             return self.seek_vote(seeks).map(|()| ManageResponse::Done);
         }
         self.consensus.require_leadership()?;
@@ -182,7 +182,7 @@ impl Members {
         }
         // A node asks for this every second until it is taken in, and must not keep operators' changes
         // from their turn meanwhile.
-        if let ManageRequest::TakeIn { id, addr, votes } = &request
+        if let ManageRequest::Admit { id, addr, votes } = &request
             && self.examine(*id, addr, *votes).await?.is_none()
         {
             return Ok(ManageResponse::Done);
@@ -197,7 +197,7 @@ impl Members {
             ManageRequest::AddLearner { id, addr, votes } => {
                 self.add_learner_here(id, &addr, votes, patience).await?;
             }
-            ManageRequest::TakeIn { id, addr, votes } => {
+            ManageRequest::Admit { id, addr, votes } => {
                 self.take_in_here(id, &addr, votes, patience).await?;
             }
             ManageRequest::ChangeMembership { voters, force } => {
@@ -211,7 +211,7 @@ impl Members {
                 return Ok(ManageResponse::Leader(self.transfer_here(to).await?));
             }
             ManageRequest::Replication => return Ok(self.replication()),
-            ManageRequest::SeekVote { seeks } => self.seek_vote(seeks)?,
+            ManageRequest::SetWantsPromotion { wanted: seeks } => self.seek_vote(seeks)?,
             ManageRequest::Fingerprint { .. }
             | ManageRequest::SendState { .. }
             | ManageRequest::Init { .. } => {

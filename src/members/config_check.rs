@@ -14,7 +14,7 @@ use crate::NodeId;
 use crate::config::UNSET;
 
 /// The setting that names the archive's target.
-pub(crate) const BACKUP_TO: &str = "backup_to";
+pub(crate) const BACKUP_TO: &str = "archive_url";
 /// How long a new archive may stay invisible to other nodes. NFS clients cache directories for a minute.
 const VISIBILITY_DELAY_MS: u64 = 90_000;
 /// The lag beyond which an archive is late.
@@ -26,17 +26,17 @@ const MAX_LAG_MS: u64 = 300_000;
 pub struct ConfigCheck {
     /// The cluster-wide settings whose values differ between members.
     pub mismatches: Vec<Mismatch>,
-    /// Why the leader is not archiving; null if it is, if no member has `backup_to`, or without a leader.
+    /// Why the leader is not archiving; null if it is, if no member has `archive_url`, or without a leader.
     pub backup_stopped: Option<String>,
     /// The members that cannot use the archive. Archiving may stop when one of them becomes the leader.
-    pub backup_faults: Vec<BackupFault>,
+    pub backup_errors: Vec<BackupFault>,
 }
 
 /// A setting that must be equal on all members, and is not.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Mismatch {
     /// The option's name in the configuration file.
-    #[schema(example = "backup_to")]
+    #[schema(example = "archive_url")]
     pub setting: String,
     /// Its distinct values, the most common one first.
     pub values: Vec<SettingValue>,
@@ -100,17 +100,17 @@ impl ConfigCheck {
         let reports: Vec<_> = reports.collect();
         let leader = reports.iter().copied().find(|report| Some(report.id) == leader);
         let settings: BTreeSet<_> = reports.iter().flat_map(|report| report.settings.keys()).collect();
-        let mut backup_faults: Vec<BackupFault> = Vec::new();
+        let mut backup_errors: Vec<BackupFault> = Vec::new();
         for report in &reports {
             let fault = backup_fault(*report, leader);
             // All members report a second cluster in the archive in the same words.
-            let fault = fault.filter(|message| backup_faults.iter().all(|known| known.message != *message));
-            backup_faults.extend(fault.map(|message| BackupFault { node_id: report.id, message }));
+            let fault = fault.filter(|message| backup_errors.iter().all(|known| known.message != *message));
+            backup_errors.extend(fault.map(|message| BackupFault { node_id: report.id, message }));
         }
         Self {
             mismatches: settings.into_iter().filter_map(|setting| mismatch(setting, &reports)).collect(),
             backup_stopped: leader.and_then(|leader| backup_stopped(leader, &reports)),
-            backup_faults,
+            backup_errors,
         }
     }
 }
@@ -157,8 +157,8 @@ pub(crate) fn describe(values: &[SettingValue]) -> String {
 fn consequence(setting: &str) -> &'static str {
     match setting {
         BACKUP_TO => "only the leader archives, so an election can stop or redirect continuous backup",
-        "backup_key_file" => "a leader cannot continue an archive that is encrypted with another key",
-        "backup_keep_days" => "a leader with a shorter retention deletes older backups",
+        "archive_key_file" => "a leader cannot continue an archive that is encrypted with another key",
+        "archive_retention_days" => "a leader with a shorter retention deletes older backups",
         "auto_compaction_retention" => "a leader with a shorter retention compacts older history",
         "quota_bytes" => {
             "writes stop for the whole cluster when any node reaches its quota (0 means no quota)"
@@ -172,7 +172,7 @@ fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> 
     let is_wanted = reports.iter().any(|report| report.value(BACKUP_TO).is_some_and(|value| value != UNSET));
     if is_wanted && leader.value(BACKUP_TO) == Some(UNSET) {
         return Some(format!(
-            "node {} is the leader and has no backup_to; set it there and restart the node, or move the \
+            "node {} is the leader and has no archive_url; set it there and restart the node, or move the \
              leadership with `kvorum leader transfer ID`",
             leader.id
         ));
@@ -185,8 +185,8 @@ fn backup_stopped(leader: Report<'_>, reports: &[Report<'_>]) -> Option<String> 
 /// prove that: a node whose share is not mounted creates a local directory.
 fn backup_fault(member: Report<'_>, leader: Option<Report<'_>>) -> Option<String> {
     let archiver = member.archiver?;
-    if archiver.fault.is_some() {
-        return archiver.fault.clone();
+    if archiver.blocking_error.is_some() {
+        return archiver.blocking_error.clone();
     }
     let leader = leader.filter(|leader| leader.id != member.id)?;
     // An outage of the target is reported once, for the leader.
@@ -237,14 +237,14 @@ mod tests {
         let found = check(&members, 2);
         assert_eq!(
             found.mismatches[0].message,
-            "backup_to differs between nodes: /b on nodes 2, 3; unset on node 1"
+            "archive_url differs between nodes: /b on nodes 2, 3; unset on node 1"
         );
         assert_eq!((found.mismatches.len(), found.backup_stopped), (1, None));
         assert!(
             check(&members, 1)
                 .backup_stopped
                 .unwrap()
-                .starts_with("node 1 is the leader and has no backup_to")
+                .starts_with("node 1 is the leader and has no archive_url")
         );
         assert_eq!(check(&[healthy(UNSET), healthy(UNSET)], 1), ConfigCheck::default());
     }
@@ -271,11 +271,11 @@ mod tests {
         let failing = member("/b", ArchiverStatus { error, ..Default::default() });
         let members = [healthy("/b"), failing];
         let found = check(&members, 1);
-        assert_eq!((found.backup_stopped, found.backup_faults[0].node_id), (None, 2));
+        assert_eq!((found.backup_stopped, found.backup_errors[0].node_id), (None, 2));
         let stopped = check(&members, 2).backup_stopped.unwrap();
         assert_eq!(stopped, "node 2 is the leader and cannot archive: access denied");
         let [_, failing] = members;
-        assert_eq!(check(&[failing.clone(), failing], 1).backup_faults, [], "the target is down for all");
+        assert_eq!(check(&[failing.clone(), failing], 1).backup_errors, [], "the target is down for all");
     }
 
     #[test]
@@ -283,7 +283,7 @@ mod tests {
         let faults = |found_ms_ago, missing_ms_ago, lag_ms| {
             let leader = ArchiverStatus { found_ms_ago, lag_ms: Some(1_000), ..Default::default() };
             let follower = ArchiverStatus { lag_ms, missing_ms_ago, ..Default::default() };
-            check(&[member("/b", leader), member("/b", follower)], 1).backup_faults.len()
+            check(&[member("/b", leader), member("/b", follower)], 1).backup_errors.len()
         };
         assert_eq!(faults(Some(600_000), Some(1_000), None), 1, "its directory is empty");
         assert_eq!(faults(Some(600_000), None, Some(400_000)), 1, "its directory gets nothing new");

@@ -59,7 +59,7 @@ impl Members {
         if count < needed {
             let missing: String = census.missing.iter().flat_map(|node| [node, "; "]).collect();
             return Err(Error::Conflict {
-                code: "unreachable_majority",
+                code: "no_quorum",
                 message: format!(
                     "{missing}a new cluster needs {needed} of the {all} nodes on this node's list, or the others could form a second one. Start more of them; for a cluster of this node alone, start it without --join"
                 ),

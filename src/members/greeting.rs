@@ -23,7 +23,7 @@ use crate::{LogId, NodeId};
 pub struct Greeting {
     /// The cluster that the other is to take part in, if it belongs to none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub invitation: Option<Invitation>,
+    pub join_grant: Option<Invitation>,
 }
 
 /// A cluster that a node is to take part in.
@@ -33,8 +33,8 @@ pub struct Invitation {
     pub cluster_id: String,
     /// The end of the leader's log; absent while the cluster is being founded.
     pub log_end: Option<LogPosition>,
-    /// The run of the node that it is for; see [`Introduction::run`].
-    pub run: String,
+    /// The run of the node that it is for; see [`Introduction::incarnation`].
+    pub incarnation: String,
 }
 
 /// The answer of a node that is asked who it is.
@@ -53,43 +53,43 @@ pub struct Introduction {
     /// The highest feature level that it understands.
     pub feature_level: u8,
     /// Names the node's run: it is another one after each start.
-    pub run: String,
+    pub incarnation: String,
     /// True if it asks for a vote once it has everything.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub seeks_vote: bool,
+    pub wants_promotion: bool,
     /// The part of its cluster's data that it has; absent if that is damaged, or lacks something that the
     /// node once confirmed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub holding: Option<Holding>,
+    pub log_progress: Option<Holding>,
     /// Seconds until the certificate ends that it shows to members, less than zero once it has; absent if it
     /// has none that ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub certificate_seconds: Option<i64>,
+    pub cert_expires_in_seconds: Option<i64>,
     /// True if it does not vote, for it may lack what it once confirmed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub abstains: bool,
+    pub cannot_vote: bool,
     /// The members as it knows them; absent without a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub roster: Option<Roster>,
+    pub membership: Option<Roster>,
     /// Names the cluster that it was started to form with others; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub plan: Option<String>,
+    pub initial_cluster_key: Option<String>,
     /// Names the restored data with which that cluster is to begin; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
     /// True if a cluster counts it among its members, and it has forgotten that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_missed: bool,
+    pub lost_data_dir: bool,
     /// True if it was let into a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_invited: bool,
+    pub join_granted: bool,
     /// The address at which it would be a voter of a new cluster; absent if it has a log, or is to be a
     /// learner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub founds_at: Option<String>,
+    pub bootstrap_addr: Option<String>,
     /// True if it has begun to form a cluster that has no log yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_begun: bool,
+    pub bootstrap_started: bool,
 }
 
 /// A node's account of how much of its cluster's data it has, by which another one knows whether it may go.
@@ -112,7 +112,7 @@ impl Members {
     /// # Errors
     /// When the node can't take part, or Raft has stopped.
     pub async fn introduce(&self, greeting: Greeting, knows_secret: bool) -> Result<Introduction, Error> {
-        if let Some(Invitation { cluster_id, log_end, run }) = greeting.invitation {
+        if let Some(Invitation { cluster_id, log_end, incarnation: run }) = greeting.join_grant {
             let cluster_id = cluster_id
                 .parse()
                 .map_err(|error| Error::Invalid(format!("{cluster_id:?} is not a cluster id: {error}")))?;
@@ -138,28 +138,28 @@ impl Members {
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
             initialized,
             feature_level: self.node.config.feature_level,
-            run: self.node.suffrage.run().to_owned(),
-            seeks_vote: self.promotion.is_set(),
-            holding: self.holding(),
-            certificate_seconds: self.certificate_seconds(),
-            abstains: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
+            incarnation: self.node.suffrage.run().to_owned(),
+            wants_promotion: self.promotion.is_set(),
+            log_progress: self.holding(),
+            cert_expires_in_seconds: self.certificate_seconds(),
+            cannot_vote: belonging.is_none() || self.node.suffrage.may_vote().is_err(),
             // Where users have to say who they are, strangers are told no addresses.
-            roster: belonging
+            membership: belonging
                 .filter(|_| knows_secret || !self.node.store.rules().is_enabled())
                 .map(|_| Roster::of(&self.consensus.view().membership)),
-            plan: self.node.config.plan_key(),
+            initial_cluster_key: self.node.config.plan_key(),
             restored: self.node.config.restored_data().map(str::to_owned),
-            is_missed: self.node.suffrage.claimed_by().is_some(),
+            lost_data_dir: self.node.suffrage.claimed_by().is_some(),
             // Members of one that has a log are told where that ends.
-            is_invited: !initialized && belonging.is_some_and(|it| it.catches_up_to.is_none()),
-            founds_at: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
-            has_begun: !initialized && belonging.is_some_and(|it| !it.adopted),
+            join_granted: !initialized && belonging.is_some_and(|it| it.vote_after.is_none()),
+            bootstrap_addr: (!initialized && would_vote).then(|| self.node.addrs.advertise.clone()),
+            bootstrap_started: !initialized && belonging.is_some_and(|it| !it.adopted),
         })
     }
 
-    /// See [`Introduction::certificate_seconds`].
+    /// See [`Introduction::cert_expires_in_seconds`].
     pub(super) fn certificate_seconds(&self) -> Option<i64> {
-        self.certificate_seconds.get().map(|seconds| seconds())
+        self.cert_expires_in_seconds.get().map(|seconds| seconds())
     }
 
     /// The part of the cluster's data that this node has, if others may rely on it.
@@ -193,7 +193,7 @@ impl Members {
         log_end: Option<LogPosition>,
     ) -> Result<(), Error> {
         let (id, cluster_id) = (known.node_id, cluster_id.to_string());
-        let invitation = Invitation { cluster_id, log_end, run: known.run.clone() };
+        let invitation = Invitation { cluster_id, log_end, incarnation: known.incarnation.clone() };
         let greeted = greet(&self.node.transport, id, addr, Some(invitation)).await;
         greeted.map(drop).map_err(|error| unreachable(id, &error))
     }
@@ -247,7 +247,7 @@ pub(crate) async fn greet(
     addr: &str,
     invitation: Option<Invitation>,
 ) -> Result<Introduction, CallError> {
-    let greeting = Greeting { invitation };
+    let greeting = Greeting { join_grant: invitation };
     let answer = transport.ask(Purpose::Heartbeat, id, addr, GREETING, &greeting, GREETING_PATIENCE).await?;
     serde_json::from_slice(&answer).map_err(|error| {
         let reason = format!("it is not a Kvorum node: {error}");

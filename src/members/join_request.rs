@@ -87,7 +87,7 @@ impl Members {
     /// Has the leader take a node in that asks for it, and does not wait for it to catch up.
     pub async fn take_in(&self, application: Application) -> ManageResponse {
         let Application { id, addr, votes } = application;
-        match self.manage(ManageRequest::TakeIn { id, addr, votes }, self.node.patience()).await {
+        match self.manage(ManageRequest::Admit { id, addr, votes }, self.node.patience()).await {
             Ok(response) => response,
             Err(error) => ManageResponse::Failed(ManageError::from_error(self.node.id(), error)),
         }

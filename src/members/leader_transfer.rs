@@ -69,7 +69,7 @@ impl Members {
         let reachable = join_all(asked).await.into_iter().flatten();
         let replication = self.node.metrics().replication.unwrap_or_default();
         let best = reachable.max_by_key(|(id, it)| {
-            (!has_ended(it.certificate_seconds), replication.get(id).copied().flatten())
+            (!has_ended(it.cert_expires_in_seconds), replication.get(id).copied().flatten())
         });
         best.map(|(id, _)| id).ok_or_else(|| Error::Conflict {
             code: "unreachable_successor",
@@ -90,7 +90,7 @@ impl Members {
                 code: "unreachable_successor",
                 message: format!("{error}, so it can't take over; start it first, or choose another node"),
             })?;
-            if has_ended(successor.certificate_seconds) && !has_ended(self.certificate_seconds()) {
+            if has_ended(successor.cert_expires_in_seconds) && !has_ended(self.certificate_seconds()) {
                 return Err(Error::Conflict {
                     code: "unreachable_successor",
                     message: format!(

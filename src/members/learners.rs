@@ -61,7 +61,7 @@ impl Members {
         }
         let introduction = self.probe(id, addr).await.map_err(|error| unreachable(id, &error))?;
         self.check_newcomer(id, addr, &introduction)?;
-        Ok(Some(introduction).filter(|known| !is_member || known.seeks_vote != votes))
+        Ok(Some(introduction).filter(|known| !is_member || known.wants_promotion != votes))
     }
 
     /// Makes a node a learner, unless it is a member, and does not wait for it to catch up.
@@ -81,8 +81,8 @@ impl Members {
         if !is_member && introduction.cluster_id.is_none() {
             self.let_in(&introduction, addr).await?;
         }
-        if introduction.seeks_vote != votes {
-            self.manage_there(&ManageRequest::SeekVote { seeks: votes }, id, addr).await?;
+        if introduction.wants_promotion != votes {
+            self.manage_there(&ManageRequest::SetWantsPromotion { wanted: votes }, id, addr).await?;
         }
         if is_member {
             return Ok(());
@@ -124,14 +124,14 @@ impl Members {
         let listed = self.consensus.view().membership.get_node(&id).map(|member| member.addr.clone());
         let Some(listed) = listed.filter(|listed| listed != started) else { return Ok(()) };
         // A name and a number may both lead here.
-        if self.probe(ANY_NODE, &listed).await.is_ok_and(|it| it.run == self.node.suffrage.run()) {
+        if self.probe(ANY_NODE, &listed).await.is_ok_and(|it| it.incarnation == self.node.suffrage.run()) {
             return Ok(());
         }
         let url = self.node.peer_url(started);
         let message = format!(
-            "member {id} is listed at {listed} and runs at {started}, so a new member could not reach it; first run `kvorum member move {id} {started}` or `etcdctl member update {id:x} --peer-urls={url}`"
+            "member {id} is listed at {listed} and runs at {started}, so a new member could not reach it; first run `kvorum member update {id} {started}` or `etcdctl member update {id:x} --peer-urls={url}`"
         );
-        Err(Error::Conflict { code: "member_is_misplaced", message })
+        Err(Error::Conflict { code: "member_address_mismatch", message })
     }
 
     async fn wait_caught_up(&self, id: NodeId) -> Result<(), Error> {
@@ -174,7 +174,7 @@ fn is_member_at(membership: &StoredMembership, id: NodeId, addr: &str) -> Result
         // Beyond all of them, for a removed node may still run under its own.
         let free = taken.iter().max().map_or(1, |last| last.saturating_add(1));
         return Err(in_use(format!(
-            "node {id} is a member at {}; if it has moved, run `kvorum member move {id} {addr}`; a new node needs a new id and an empty data folder: {taken:?} are taken, {free} is free",
+            "node {id} is a member at {}; if it has moved, run `kvorum member update {id} {addr}`; a new node needs a new id and an empty data folder: {taken:?} are taken, {free} is free",
             known.addr
         )));
     }

@@ -53,7 +53,7 @@ pub struct Members {
     joining: tokio::sync::Mutex<()>,
     client_addrs: ClientAddrs,
     /// Tells the seconds until the certificate ends that this node shows to members, if it has one that does.
-    certificate_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
+    cert_expires_in_seconds: OnceLock<Box<dyn Fn() -> i64 + Send + Sync>>,
     /// Set as long as this node is to ask for a vote once it has everything.
     promotion: Marker,
 }
@@ -69,8 +69,8 @@ impl Members {
             changing: tokio::sync::Mutex::new(()),
             joining: tokio::sync::Mutex::new(()),
             client_addrs: ClientAddrs::default(),
-            certificate_seconds: OnceLock::new(),
-            promotion: Marker::of(&node.data, "seeks-vote"),
+            cert_expires_in_seconds: OnceLock::new(),
+            promotion: Marker::of(&node.data, "promote-pending"),
         });
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), view()));

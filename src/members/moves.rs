@@ -105,7 +105,7 @@ impl Members {
             Some(pending) if pending == *wanted => Ok(None),
             Some(pending) if pending.id != *id && !stays => Err(self.is_moving(&pending)),
             pending if stays && pending.as_ref().is_none_or(|it| it.id != *id) => Ok(None),
-            _ => Ok(Some(MemberChange::Move { expected, next: (!stays).then(|| wanted.clone()) })),
+            _ => Ok(Some(MemberChange::UpdateAddress { expected, next: (!stays).then(|| wanted.clone()) })),
         }
     }
 
@@ -114,7 +114,7 @@ impl Members {
         let message = format!(
             "member {id} ({id:x} to etcdctl) is to move to {addr}, and members move one at a time; start it there, or call its move off by moving it to {old}"
         );
-        Error::Conflict { code: "member_is_moving", message }
+        Error::Conflict { code: "address_update_in_progress", message }
     }
 
     /// Waits for the end of a move that was just announced, if the member is at its new address already.
@@ -185,7 +185,7 @@ impl Members {
     /// Clears a move that is over, as the leader: it would begin again if its member came back elsewhere.
     async fn clear_move(&self) {
         let Some(over) = self.announced_move().filter(|_| self.consensus.is_leader()) else { return };
-        let change = MemberChange::Move { expected: Some(over.clone()), next: None };
+        let change = MemberChange::UpdateAddress { expected: Some(over.clone()), next: None };
         if self.pending_move() != Some(over)
             && let Err(error) = self.consensus.commit_own(Write::Member(change)).await
         {
@@ -210,11 +210,11 @@ fn why_not_moved(
         Some(other) if Some(other.as_str()) != cluster => format!("belongs to another cluster, {other}"),
         Some(_) if !is_member(there) => format!("is node {} and not {id}", there.node_id),
         // The copy lacks what the member has confirmed since it was made.
-        Some(_) if left.is_some_and(|left| is_member(left) && left.run != there.run) => {
+        Some(_) if left.is_some_and(|left| is_member(left) && left.incarnation != there.incarnation) => {
             "has a copy of the member's folder, and the member still runs at its old address; stop both, and copy the folder anew"
                 .to_owned()
         }
-        Some(_) if there.holding.is_some_and(|holding| Some(holding.log_end) < confirmed) => {
+        Some(_) if there.log_progress.is_some_and(|holding| Some(holding.log_end) < confirmed) => {
             "lacks log entries that the member has confirmed; stop it, and copy the member's folder anew".to_owned()
         }
         Some(_) => return None,
@@ -231,8 +231,8 @@ mod tests {
     fn only_the_member_itself_counts_at_its_new_address() {
         let node = |id: NodeId, cluster: Option<&str>, run: &str| -> Introduction {
             let said = json!({
-                "node_id": id, "cluster_id": cluster, "initialized": true, "feature_level": 5, "run": run,
-                "holding": { "log_end": 7, "applied": 7, "members": 1, "leader": null },
+                "node_id": id, "cluster_id": cluster, "initialized": true, "feature_level": 5, "incarnation": run,
+                "log_progress": { "log_end": 7, "applied": 7, "members": 1, "leader": null },
             });
             serde_json::from_value(said).unwrap()
         };

@@ -74,7 +74,7 @@ impl Members {
         let Unavailable { cannot_vote, unreachable } = self.unavailable_among(&voters).await;
         if !cannot_vote.is_empty() {
             return Err(Error::Conflict {
-                code: "unreachable_majority",
+                code: "no_quorum",
                 message: format!(
                     "the voters {:?} may not vote yet, and with one more voter the cluster would need more of the others; wait until they are refilled",
                     Vec::from_iter(cannot_vote)
@@ -84,7 +84,7 @@ impl Members {
         let silent = Vec::from_iter(unreachable);
         if !silent.is_empty() {
             return Err(Error::Conflict {
-                code: "unreachable_majority",
+                code: "no_quorum",
                 message: format!(
                     "the voters {silent:?} do not answer, and with one more voter the cluster would need more of the others; start them, or have this node take the place of one with `kvorum member replace`"
                 ),

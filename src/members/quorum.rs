@@ -56,7 +56,7 @@ impl Unavailable {
                 "of the voters {voters:?} nodes {cannot_vote:?} may not vote yet{others}, so the rest is no quorum; wait until `kvorum status` shows them ready. --force does not skip this check"
             )
         };
-        Err(Error::Conflict { code: "unreachable_majority", message })
+        Err(Error::Conflict { code: "no_quorum", message })
     }
 }
 
@@ -72,10 +72,10 @@ impl Members {
             return Availability::CannotVote;
         }
         match response {
-            Ok(it) if it.abstains => Availability::CannotVote,
+            Ok(it) if it.cannot_vote => Availability::CannotVote,
             Ok(it) if it.cluster_id != self.node.cluster_id() => Availability::Unreachable,
             // It has lost entries, and no heartbeat has shown that yet.
-            Ok(it) if it.holding.is_some_and(|holding| Some(holding.log_end) < matched) => {
+            Ok(it) if it.log_progress.is_some_and(|holding| Some(holding.log_end) < matched) => {
                 Availability::CannotVote
             }
             Ok(it) => Availability::Votes(Box::new(it)),
@@ -103,7 +103,7 @@ impl Members {
     /// Checks a change that leaves the voters as they are. The present voters have to commit it.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with `unreachable_majority` when they have no quorum without one that may not vote.
+    /// [`Error::Conflict`] with `no_quorum` when they have no quorum without one that may not vote.
     pub(crate) async fn require_present_quorum(&self) -> Result<(), Error> {
         self.require_quorums(None, true).await
     }
@@ -111,7 +111,7 @@ impl Members {
     /// Checks a change that makes `next` the voters, if it changes them. Both sets decide while it is under way.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with `unreachable_majority` when either has no quorum without a voter that may not vote,
+    /// [`Error::Conflict`] with `no_quorum` when either has no quorum without a voter that may not vote,
     /// or, without `force`, when no quorum of `next` is reachable.
     pub(super) async fn require_quorums(
         &self,

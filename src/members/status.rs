@@ -80,33 +80,33 @@ pub struct Status {
     pub alarms: Vec<RaisedAlarm>,
     /// True if other nodes must prove to it that they are members, by the cluster's secret or by
     /// certificates.
-    pub members_are_proven: bool,
+    pub peers_authenticated: bool,
     /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub certificate_days: Option<i64>,
+    pub cert_expires_in_days: Option<i64>,
     /// How its data is damaged, or differs from that of other members; absent if neither is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
     /// When its damaged data was given up last, to be sent anew by the others, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rebuilt_ms: Option<u64>,
+    pub last_repair_ms: Option<u64>,
     /// How another cluster was made of what a member had, which has left this one; absent if none is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded: Option<String>,
     /// Its values of the settings that must be equal on all members, by option name; without secrets.
     pub settings: BTreeMap<String, String>,
-    /// The state of its archiver; absent without `backup_to`.
+    /// The state of its archiver; absent without `archive_url`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archiver: Option<ArchiverStatus>,
     /// The ways in which it is open to strangers beyond its own machine.
-    pub open: Vec<Opening>,
+    pub security_warnings: Vec<Opening>,
 }
 
 /// A way in which a node is open to strangers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Opening {
-    /// `members`, `plain_text` or `no_authentication`.
-    pub way: String,
+    /// `peer_auth_disabled`, `tls_disabled` or `auth_disabled`.
+    pub code: String,
     /// The danger, and how to end it.
     pub message: String,
     /// The command for that.
@@ -122,7 +122,7 @@ pub struct ArchiverStatus {
     /// Why its last attempt failed. On the leader this means that nothing is being archived.
     pub error: Option<String>,
     /// A problem that lasts until an operator fixes it.
-    pub fault: Option<String>,
+    pub blocking_error: Option<String>,
     /// The age of the newest moment that it has seen in the archive, in milliseconds.
     pub lag_ms: Option<u64>,
     /// Milliseconds since it first saw the cluster's archive in the target.

@@ -42,7 +42,7 @@ impl WriteSession<'_> {
     ///
     /// Answers to operations are collected only if somebody `wants_answers`. Items that
     /// ranges find and changes replace must find `room`; if they do not, the transaction
-    /// is carried out all the same and [`Rejection::AnswerForgotten`] says so. One that
+    /// is carried out all the same and [`Rejection::ResponseUnavailable`] says so. One that
     /// would exceed `limits` is refused. A range at a revision of the past needs an
     /// untouched session, for what a session changed has no past yet.
     ///
@@ -76,7 +76,7 @@ impl WriteSession<'_> {
         let done = self.at_one_revision(|session| session.carry_out(&plan, wants_answers, room))?;
         self.work().txns += usize::from(operations(self.work()) > before + 1);
         if room.is_short() {
-            return Ok(Err(Rejection::AnswerForgotten { revision: self.revision() }));
+            return Ok(Err(Rejection::ResponseUnavailable { revision: self.revision() }));
         }
         Ok(Ok(done))
     }

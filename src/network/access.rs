@@ -1,4 +1,4 @@
-//! `/v1/auth/can`: whether a user may read or write keys, and why. `/v1/auth/rules`: the users and roles
+//! `/v1/auth/can`: whether a user may read or write keys, and why. `/v1/auth/policy`: the users and roles
 //! that the caller may see.
 //!
 //! Users and roles themselves are managed by etcd's calls, over gRPC or in JSON under `/v3/auth`.
@@ -39,7 +39,7 @@ pub(super) struct CanAnswer {
     tag = "management",
     params(
         ("user" = String, Query, description = "the user's name"),
-        ("right" = String, Query, description = "read or write"),
+        ("permission" = String, Query, description = "read or write"),
         ("key" = Option<String>, Query, description = "this key"),
         ("prefix" = Option<String>, Query, description = "all keys that begin with these bytes; empty for all"),
         ("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local"),
@@ -51,15 +51,15 @@ pub(super) struct CanAnswer {
     )
 )]
 pub(super) async fn can(call: Call) -> Result<HttpResponse, Failure> {
-    let query = call.query(&["user", "right", "key", "prefix", CONSISTENCY])?;
+    let query = call.query(&["user", "permission", "key", "prefix", CONSISTENCY])?;
     let consistency = query.consistency(Consistency::Linearizable)?;
     call.check_query_keys(&query, &["key", "prefix"])?;
     let name = query.bytes("user").and_then(|name| std::str::from_utf8(name).ok());
     let name = name.ok_or_else(|| Failure::invalid("user must be the name of one"))?;
-    let right = match query.bytes("right").map(AsRef::as_ref) {
+    let right = match query.bytes("permission").map(AsRef::as_ref) {
         Some(b"read") => Right::Read,
         Some(b"write") => Right::Write,
-        Some(_) | None => return Err(Failure::invalid("right must be read or write")),
+        Some(_) | None => return Err(Failure::invalid("permission must be read or write")),
     };
     let keys = keys(&query)?;
     let _permit = call.admit().await?;
@@ -80,7 +80,7 @@ fn keys(query: &Query) -> Result<KeyRange, Failure> {
 pub(super) struct RightAnswer {
     /// `read`, `write` or `read_write`.
     #[schema(value_type = String)]
-    right: Right,
+    permission: Right,
     /// The one key, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
@@ -93,14 +93,14 @@ pub(super) struct RightAnswer {
 }
 
 impl RightAnswer {
-    fn of(Grant { keys, right }: &Grant) -> Self {
+    fn of(Grant { keys, permission }: &Grant) -> Self {
         let first = Some(STANDARD.encode(keys.start()));
         let (key_base64, start_base64, end_base64) = match keys {
             KeyRange::One(_) => (first, None, None),
             KeyRange::From(_) => (None, first, None),
             KeyRange::Between { end, .. } => (None, first, Some(STANDARD.encode(end))),
         };
-        Self { right: *right, key_base64, start_base64, end_base64 }
+        Self { permission: *permission, key_base64, start_base64, end_base64 }
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) struct RulesAnswer<'a> {
 /// Users see themselves and their own roles, and those with the role `root` see all.
 #[utoipa::path(
     get,
-    path = "/v1/auth/rules",
+    path = "/v1/auth/policy",
     tag = "management",
     params(("consistency" = Option<String>, Query, description = "linearizable (the default), lease or local")),
     responses(

@@ -99,7 +99,7 @@ impl Entrance {
         let link = &connection.link;
         // Only etcd's calls are read before their credentials are looked at.
         let standing = if is_for_peers || (link.is_proven() && !path.starts_with("/v3")) {
-            Some(Standing::Known { author: Author::Anyone, _busy: link.busy() })
+            Some(Standing::Known { author: Author::Anonymous, _busy: link.busy() })
         } else {
             let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
             link.receive(&connection.client(), header, sizes, true)

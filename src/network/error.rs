@@ -287,13 +287,13 @@ fn access_status(refusal: AccessRefusal) -> StatusCode {
         AccessRefusal::Denied => StatusCode::FORBIDDEN,
         AccessRefusal::EmptyUserName
         | AccessRefusal::EmptyRoleName
-        | AccessRefusal::RootStays
+        | AccessRefusal::RootRequired
         | AccessRefusal::BuiltIn
         | AccessRefusal::NoKeys => StatusCode::BAD_REQUEST,
         AccessRefusal::UserNotFound
         | AccessRefusal::RoleNotFound
         | AccessRefusal::RoleNotGranted
-        | AccessRefusal::RightNotGranted => StatusCode::NOT_FOUND,
+        | AccessRefusal::PermissionNotGranted => StatusCode::NOT_FOUND,
         AccessRefusal::NotEnabled
         | AccessRefusal::UserExists
         | AccessRefusal::RoleExists
@@ -357,7 +357,7 @@ fn service_details(error: &Error) -> Value {
             json!({ "max_keys": max_keys, "max_bytes": max_bytes })
         }
         Error::Unavailable { has_no_cluster: true, .. } => json!({ "no_cluster": true }),
-        Error::Overloaded { bound, .. } => json!({ "bound": bound.name() }),
+        Error::Overloaded { bound, .. } => json!({ "limit": bound.name() }),
         Error::AnswerTooLarge { limit } => json!({ "limit": limit }),
         Error::AnswerLost { revision, reason: _ } => json!({ "revision": revision }),
         Error::NoSpace { member } | Error::Corrupt { member } => json!({ "member": member }),
@@ -436,7 +436,7 @@ mod tests {
                 json!({"what": "value", "size": 2, "limit": 1, "option": "o"}),
             ),
             (Error::NotFound(text()), 404, "not_found", nothing()),
-            (Error::Unauthorized(text()), 401, "unauthorized", nothing()),
+            (Error::Unauthorized(text()), 401, "invalid_cluster_secret", nothing()),
             (Error::ReadOnly { node: 1 }, 403, "read_only", nothing()),
             (
                 Error::ConditionFailed { mod_revision: 1, revision: 2 },
@@ -472,8 +472,13 @@ mod tests {
                 "scan_too_large",
                 json!({"max_keys": 1, "max_bytes": 2}),
             ),
-            (Error::AnswerTooLarge { limit: 1 }, 413, "answer_too_large", json!({"limit": 1})),
-            (Error::AnswerLost { revision: 5, reason: "x" }, 409, "answer_lost", json!({"revision": 5})),
+            (Error::AnswerTooLarge { limit: 1 }, 413, "response_too_large", json!({"limit": 1})),
+            (
+                Error::AnswerLost { revision: 5, reason: "x" },
+                409,
+                "response_unavailable",
+                json!({"revision": 5}),
+            ),
             (
                 Error::Compacted { requested: 1, oldest: 2 },
                 410,
@@ -504,8 +509,8 @@ mod tests {
                 "unavailable",
                 nothing(),
             ),
-            (Error::overloaded(1, Bound::Memory), 429, "overloaded", json!({"bound": "memory"})),
-            (Error::overloaded(1, Bound::User), 429, "user_overloaded", json!({"bound": "user"})),
+            (Error::overloaded(1, Bound::Memory), 429, "overloaded", json!({"limit": "inflight_bytes"})),
+            (Error::overloaded(1, Bound::User), 429, "throttled", json!({"limit": "user_inflight"})),
             (Error::ReadTimeout(wait), 504, "timeout", nothing()),
             (Error::Unknown { reason: text() }, 504, "outcome_unknown", nothing()),
             (Error::StillRunning(text()), 504, "timeout", nothing()),
@@ -522,11 +527,11 @@ mod tests {
                 "quota_exceeded",
                 json!({"prefix": "a/", "limit": 1, "bytes": 2}),
             ),
-            (Error::Corrupt { member: 1 }, 500, "corrupt", json!({"member": 1})),
-            (Error::Damaged { node: 1, reason: text() }, 500, "damaged", nothing()),
+            (Error::Corrupt { member: 1 }, 500, "corrupt_alarm", json!({"member": 1})),
+            (Error::Damaged { node: 1, reason: text() }, 500, "storage_corrupt", nothing()),
             (Error::Internal { node: 1, reason: text() }, 500, "internal", nothing()),
         ] {
-            let retry = matches!(code, "not_leader" | "unavailable" | "overloaded" | "user_overloaded");
+            let retry = matches!(code, "not_leader" | "unavailable" | "overloaded" | "throttled");
             let failure = Failure::from(error);
             let response = failure.error_response();
             assert_eq!((response.status().as_u16(), failure.code()), (status, code));

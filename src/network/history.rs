@@ -1,4 +1,4 @@
-//! `/v1/history`: the versions of a key. `/v1/moments`: which revision belongs to which time.
+//! `/v1/history`: the versions of a key. `/v1/revision`: which revision belongs to which time.
 
 use actix_web::HttpResponse;
 use serde::Serialize;
@@ -160,7 +160,7 @@ pub(super) async fn history(call: Call) -> Result<HttpResponse, Failure> {
 /// than others do.
 #[utoipa::path(
     get,
-    path = "/v1/moments",
+    path = "/v1/revision",
     tag = "status",
     params(
         ("at" = Option<i64>, Query, description = "the last revision by this time, in milliseconds of Unix time"),

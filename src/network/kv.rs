@@ -305,7 +305,7 @@ pub(super) struct CountAnswer {
 ///
 /// All keys, those with a prefix, or those from `start` to before `end`, in
 /// pages that all reflect one revision. `count_only` counts them instead. A page
-/// ends before what is damaged; the next one is refused with `damaged`, and the
+/// ends before what is damaged; the next one is refused with `storage_corrupt`, and the
 /// `cursor` in its details leads on behind that.
 #[utoipa::path(
     get,

@@ -1,4 +1,4 @@
-//! `/v1/load`: the keys that clients read and write, by prefix and minute. `/v1/timeline`: the
+//! `/v1/load`: the keys that clients read and write, by prefix and minute. `/v1/metrics/history`: the
 //! cluster's rates and latencies over the same hour.
 
 use actix_web::HttpResponse;
@@ -85,7 +85,7 @@ pub(super) struct TimelineAnswer {
 /// members, and answers without a majority too.
 #[utoipa::path(
     get,
-    path = "/v1/timeline",
+    path = "/v1/metrics/history",
     tag = "status",
     responses(
         (status = 200, description = "the steps", body = TimelineAnswer),

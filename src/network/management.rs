@@ -247,8 +247,8 @@ pub(super) async fn promote(call: Call) -> Result<HttpResponse, Failure> {
 ///
 /// The address counts once the member answers there. Its present address calls a move off.
 #[utoipa::path(
-    post,
-    path = "/v1/members/{id}/move",
+    patch,
+    path = "/v1/members/{id}",
     tag = "management",
     params(("id" = u64, Path, description = "the member")),
     request_body = NewAddr,
@@ -258,14 +258,14 @@ pub(super) async fn promote(call: Call) -> Result<HttpResponse, Failure> {
     ),
     security(("cluster_secret" = []))
 )]
-pub(super) async fn move_member(mut call: Call) -> Result<HttpResponse, Failure> {
+pub(super) async fn update_member(mut call: Call) -> Result<HttpResponse, Failure> {
     call.caller().may_manage().await?;
     call.query(&[])?;
     let id = call.path_number("id")?;
     let mut permit = call.admit().await?;
     let NewAddr { addr } = call.json(&mut permit, r#"{"addr":"host:port"}"#).await?;
     check_addr(&addr)?;
-    let pending = call.caller().move_member(id, addr).await?;
+    let pending = call.caller().update_member(id, addr).await?;
     Ok(HttpResponse::Ok().json(MoveAnswer { id, pending }))
 }
 

@@ -28,7 +28,7 @@ const PAGE: &str = "/docs/";
         txn::txn, batch::batch, watch::watch, stamps::issue,
         leases::grant, leases::list, leases::get, leases::keep_alive, leases::revoke,
         management::init, management::add_learner, management::change_membership,
-        management::members, management::add_member, management::promote, management::move_member,
+        management::members, management::add_member, management::promote, management::update_member,
         management::remove_member,
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,

@@ -204,7 +204,7 @@ where
             match next {
                 Some(Ok(chunk)) => self.rest = chunk,
                 Some(Err(failure)) => {
-                    tracing::warn!(%failure, "an answer broke off; its connection is aborted");
+                    tracing::warn!(error = %failure, "an answer broke off; its connection is aborted");
                     return Poll::Ready(Some(Err(failure)));
                 }
                 None => return Poll::Ready(None),

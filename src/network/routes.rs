@@ -86,7 +86,7 @@ impl Table {
         table.on(Method::GET, "/v1/leases", leases::list);
         table.on_tail(Method::GET, "/v1/history/{key}", history::history);
         table.on(Method::GET, "/v1/changes", changes::changes);
-        table.on(Method::GET, "/v1/moments", history::moment);
+        table.on(Method::GET, "/v1/revision", history::moment);
         table.on(Method::POST, "/v1/compact", compaction::compact);
         table.on(Method::POST, "/v1/bump-revision", compaction::bump_revision);
         table.on(Method::GET, "/read-all", api::read_all);
@@ -98,7 +98,7 @@ impl Table {
         table.on_tail(Method::GET, "/docs/{file}", openapi::page);
         table.on(Method::GET, "/v1/status", status::status);
         table.on(Method::GET, "/v1/load", load::load);
-        table.on(Method::GET, "/v1/timeline", load::timeline);
+        table.on(Method::GET, "/v1/metrics/history", load::timeline);
         table.on(Method::POST, "/init", management::init);
         table.on(Method::POST, "/add-learner", management::add_learner);
         table.on(Method::POST, "/change-membership", management::change_membership);
@@ -109,7 +109,7 @@ impl Table {
         table.on(Method::GET, "/v1/backup", backup::backup);
         table.on(Method::GET, "/v1/backup/status", backup::archive_status);
         table.on(Method::GET, "/v1/auth/can", access::can);
-        table.on(Method::GET, "/v1/auth/rules", access::rules);
+        table.on(Method::GET, "/v1/auth/policy", access::rules);
         table.on(Method::GET, "/v1/alarms", alarms::list);
         table.on(Method::DELETE, "/v1/alarms", alarms::disarm);
         table.on(Method::GET, "/v1/quotas", quotas::list);
@@ -118,7 +118,7 @@ impl Table {
         table.on_tail(Method::DELETE, "/v1/quotas/{prefix}", quotas::remove);
         table.on(Method::DELETE, "/v1/members/{id}", management::remove_member);
         table.on(Method::POST, "/v1/members/{id}/promote", management::promote);
-        table.on(Method::POST, "/v1/members/{id}/move", management::move_member);
+        table.on(Method::PATCH, "/v1/members/{id}", management::update_member);
         table
     }
 

@@ -29,7 +29,7 @@ const NOTICE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_sec
 /// goes, and only once the other members suffice without the node.
 pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, links: &Links) -> Result<(), StartError> {
     let note = Rebuilding::last(data).filter(|last| last.is_due(data));
-    let Some(note) = note.filter(|_| config.storage.compare_interval.is_some()) else { return Ok(()) };
+    let Some(note) = note.filter(|_| config.storage.corrupt_check_interval.is_some()) else { return Ok(()) };
     let space = Space::open(data.root(), config.storage.disk_reserve_bytes)?;
     // A start that was interrupted may have left nothing but the note.
     if !rebuilding::is_empty(data) {
@@ -81,8 +81,11 @@ async fn await_others(
 
 /// The snapshot from which the log leads to the state, or the damage of the log.
 fn ground_of(data: &DataDir, note: &Rebuilding) -> Result<Option<Ground>, StorageError> {
-    if note.lacks_log {
-        return Err(StorageError::Inconsistent { action: "reading the log", reason: note.damage.clone() });
+    if note.log_corrupt {
+        return Err(StorageError::Inconsistent {
+            action: "reading the log",
+            reason: note.corruption.clone(),
+        });
     }
     find_ground(data, note.snapshot.as_deref())
 }
@@ -95,7 +98,9 @@ pub(super) fn instead_of(error: StartError, config: &Config, data: &DataDir) -> 
         !matches!(damage, StorageError::LogBehindState { .. }) || !rebuilding::has_log_elsewhere(data)
     };
     let damage = error.damage().filter(is_certain).cloned();
-    let Some(damage) = damage.filter(|_| config.storage.compare_interval.is_some()) else { return error };
+    let Some(damage) = damage.filter(|_| config.storage.corrupt_check_interval.is_some()) else {
+        return error;
+    };
     match start_again_over(data, &damage) {
         Ok(purpose) => {
             StartError::Rebuilds(format!("this node's data is damaged ({damage}); it starts again {purpose}"))

@@ -79,9 +79,14 @@ impl Links {
         for (party, side) in [("clients", &self.clients), ("peers", &self.peers)] {
             match &side.tls {
                 None if party == "peers" && has_secret => {}
-                None if is_on => tracing::warn!(party, "the other links are encrypted, and these are not"),
+                None if is_on => {
+                    tracing::warn!(listener = party, "the other links are encrypted, and these are not")
+                }
                 Some(_) if side.allows_plain_text => {
-                    tracing::warn!(party, "plain text is spoken as well as TLS, until that is switched off");
+                    tracing::warn!(
+                        listener = party,
+                        "plain text is spoken as well as TLS, until that is switched off"
+                    );
                 }
                 Some(_) | None => {}
             }
@@ -161,14 +166,14 @@ impl Links {
         if self.all().next().is_none() && self.secret.is_none() {
             return;
         }
-        let party = |tls: &Tls| ("party", tls.settings().party.to_owned());
+        let party = |tls: &Tls| ("listener", tls.settings().party.to_owned());
         let ends = self.all().flat_map(|tls| {
             tls.expiries().into_iter().map(move |expiry: Expiry| {
                 let owner = match expiry.owner {
                     Owner::Node => "node",
-                    Owner::Authority => "authority",
+                    Owner::Authority => "ca",
                 };
-                (vec![party(tls), ("owner", owner.to_owned())], expiry.seconds_left())
+                (vec![party(tls), ("kind", owner.to_owned())], expiry.seconds_left())
             })
         });
         let help = "Seconds until the first certificate of its kind expires, negative once it has";
@@ -176,10 +181,10 @@ impl Links {
         let refused: Vec<(Labels, u64)> =
             self.all().map(|tls| (vec![party(tls)], tls.refused_files())).collect();
         let help = "Times that certificate files had changed and could not be used";
-        out.counters("tls_files_refused", help, refused);
+        out.counters("tls_reload_failures", help, refused);
         let causes = self.refusals.counts_by_name();
-        let causes = causes.into_iter().map(|(cause, count)| (vec![("cause", cause.to_owned())], count));
-        out.counters("tls_connections_refused", "Connections that failed in their handshake", causes);
+        let causes = causes.into_iter().map(|(cause, count)| (vec![("reason", cause.to_owned())], count));
+        out.counters("tls_handshake_failures", "Connections that failed in their handshake", causes);
     }
 }
 

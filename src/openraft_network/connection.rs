@@ -251,7 +251,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let failures = if self.failed.0 == id { self.failed.1 + 1 } else { 1 };
         self.failed = (id, failures);
         let pause = pause_after(failures, begun.elapsed());
-        tracing::warn!(node = target, %error, failures, ?pause, "a snapshot could not be sent; retrying after a pause");
+        tracing::warn!(node = target, %error, failures, backoff = ?pause, "a snapshot could not be sent; retrying after a pause");
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),

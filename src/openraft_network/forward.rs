@@ -194,7 +194,7 @@ pub enum ManageRequest {
         votes: bool,
     },
     /// Add a node as a learner that has asked for it, and do not wait.
-    TakeIn {
+    Admit {
         /// The node.
         id: NodeId,
         /// Its peer address.
@@ -233,9 +233,9 @@ pub enum ManageRequest {
     Replication,
     /// Ask for a vote once you have everything, or ask for none. It is for the node that is called,
     /// whichever leads.
-    SeekVote {
+    SetWantsPromotion {
         /// Whether it is to.
-        seeks: bool,
+        wanted: bool,
     },
     /// Tell how far your data is, and what it is there. It is for the node that is called, whichever
     /// leads.
@@ -265,9 +265,9 @@ pub struct Fingerprint {
     /// The state hash at the revision that was asked for; absent if it can't be read there.
     pub hash: Option<u64>,
     /// True if the node knows of no damage, and lacks nothing of what it once confirmed.
-    pub is_sound: bool,
+    pub is_healthy: bool,
     /// True if the data came from another member, and nobody has confirmed it yet.
-    pub is_copy: bool,
+    pub is_unverified: bool,
     /// Index of the last entry of its log.
     pub log_end: u64,
     /// The release that the node runs.
@@ -346,7 +346,7 @@ pub enum ManageError {
 const CONFLICT_CODES: [&str; 8] = [
     "already_initialized",
     "membership_change_in_progress",
-    "unreachable_majority",
+    "no_quorum",
     "unreachable_successor",
     "node_id_in_use",
     "wrong_node",

@@ -139,9 +139,9 @@ impl Refusal {
     /// Of [`Self::Left`]: what tells former members that another cluster has taken the place of theirs.
     pub const LEFT: &str = "cluster_left";
     /// Of [`Self::DamagedSnapshot`]: what tells a sender to look at its own files.
-    pub const DAMAGED_SNAPSHOT: &str = "damaged_snapshot";
+    pub const DAMAGED_SNAPSHOT: &str = "corrupt_snapshot";
     /// Of a node that waits with a damaged log, and has no Raft that could refuse anything.
-    pub const DAMAGED_LOG: &str = "damaged_log";
+    pub const DAMAGED_LOG: &str = "corrupt_log";
 
     /// The stable code of a refusal for what the node is, and not for what was sent.
     pub fn conflict(&self) -> Option<&'static str> {

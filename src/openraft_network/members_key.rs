@@ -23,7 +23,7 @@ use crate::store::RocksLogStore;
 use crate::store::data_dir::{DataDir, write_atomically};
 
 /// The file in which the key is noted.
-const NOTE: &str = "members-key";
+const NOTE: &str = "peer-key";
 
 /// The text that node `from` shows to node `to` during that one's `run`.
 pub(super) fn pass(key: &str, from: NodeId, (to, run): (NodeId, &str)) -> String {
@@ -66,7 +66,7 @@ pub async fn logged(mut log: RocksLogStore, from: u64) -> Option<String> {
         // Changes of users never share an entry.
         if let EntryPayload::Normal(proposal) = entry.payload
             && let Ok(command) = proposal.decode()
-            && let Write::Access(AccessChange::ShareKey { key }) = command.write
+            && let Write::Access(AccessChange::SetPeerKey { key }) = command.write
         {
             return Some(key);
         }

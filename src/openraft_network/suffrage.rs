@@ -249,7 +249,7 @@ impl Suffrage {
 
     /// The position that this node's log has yet to reach.
     fn missing(&self) -> Option<LogPosition> {
-        self.inner.data.belonging()?.catches_up_to
+        self.inner.data.belonging()?.vote_after
     }
 
     /// True if the node may follow the leader of `vote`.

@@ -39,7 +39,7 @@ pub type PeerBody = UnsyncBoxBody<Bytes, std::io::Error>;
 pub const ANY_NODE: NodeId = 0;
 
 /// The path on which nodes get to know each other.
-pub const GREETING: &str = "/introduce";
+pub const GREETING: &str = "/handshake";
 
 /// How long a peer may take to say who it is.
 pub const GREETING_PATIENCE: Duration = Duration::from_secs(1);
@@ -257,13 +257,13 @@ impl Transport {
         let answer = self.send(purpose, target, addr, GREETING, JSON, whole("{}".into())).await.ok()?;
         let answer = Limited::new(answer.into_body(), MAX_WORDS_BYTES).collect().await.ok()?.to_bytes();
         let answer: serde_json::Value = serde_json::from_slice(&answer).ok()?;
-        self.inner.runs.lock().insert(target, answer.get("run")?.as_str()?.to_owned());
+        self.inner.runs.lock().insert(target, answer.get("incarnation")?.as_str()?.to_owned());
         Some(())
     }
 
     /// Whether a call has failed for a pass that this node has shown.
     fn is_for_pass(&self, target: NodeId, error: &CallError) -> bool {
-        error.code() == Some("unauthorized") && self.authorization(target).is_some()
+        error.code() == Some("invalid_cluster_secret") && self.authorization(target).is_some()
     }
 
     /// The node that speaks.

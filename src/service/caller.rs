@@ -421,7 +421,7 @@ impl Caller {
 
     /// Who it is by these rules.
     fn author(&self, rules: &Rules) -> Result<Author, AccessRefusal> {
-        let Some(shown) = &self.shown else { return Ok(Author::Anyone) };
+        let Some(shown) = &self.shown else { return Ok(Author::Anonymous) };
         if let Some(author) = &shown.author {
             return Ok(author.clone());
         }
@@ -429,7 +429,7 @@ impl Caller {
             return Ok(Author::Operator);
         }
         if !rules.is_enabled() {
-            return Ok(Author::Anyone);
+            return Ok(Author::Anonymous);
         }
         match (&shown.token, &shown.login) {
             (Some(Token::Known { fingerprint, from: _ }), _) => {
@@ -607,7 +607,7 @@ impl Caller {
             let is_known = match self.author(&rules) {
                 Ok(Author::User { name, at }) => rules.recognizes(&name, at),
                 Ok(Author::Operator) => true,
-                Ok(Author::Anyone) | Err(_) => !rules.is_enabled(),
+                Ok(Author::Anonymous) | Err(_) => !rules.is_enabled(),
             };
             if is_known || matches!(error, Error::ReadTimeout(_)) { error } else { no_leader() }
         })

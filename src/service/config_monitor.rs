@@ -61,7 +61,7 @@ impl Service {
         let mut series: BTreeMap<_, _> =
             self.node.config.shared_settings().into_keys().map(|setting| (setting, String::new())).collect();
         for mut mismatch in check.mismatches {
-            if !shows_target && [BACKUP_TO, "backup_key_file"].contains(&mismatch.setting.as_str()) {
+            if !shows_target && [BACKUP_TO, "archive_key_file"].contains(&mismatch.setting.as_str()) {
                 for SettingValue { value, .. } in mismatch.values.iter_mut().filter(|it| it.value != UNSET) {
                     "(hidden)".clone_into(value);
                 }
@@ -79,7 +79,7 @@ impl Service {
         );
         let is_stopped = u64::from(check.backup_stopped.is_some());
         out.gauge("backup_stopped", "Whether the leader should be archiving and is not (0 or 1)", is_stopped);
-        self.backups.backup_figures(out, !check.backup_faults.is_empty());
+        self.backups.backup_figures(out, !check.backup_errors.is_empty());
     }
 }
 
@@ -168,11 +168,11 @@ impl Logged {
             events.extend(self.stopped.take().map(|_| Event::Resumed));
         }
 
-        for fault in check.backup_faults.iter().filter(|fault| self.faults.insert(fault.node_id)) {
+        for fault in check.backup_errors.iter().filter(|fault| self.faults.insert(fault.node_id)) {
             events.push(Event::Fault { node: fault.node_id, reason: &fault.message });
         }
         self.faults.retain(|node| {
-            let remains = check.backup_faults.iter().any(|fault| fault.node_id == *node)
+            let remains = check.backup_errors.iter().any(|fault| fault.node_id == *node)
                 || unreachable.contains(node)
                 || leader.is_none();
             events.extend((!remains).then_some(Event::FaultResolved { node: *node }));

@@ -88,7 +88,7 @@ impl Service {
         }
         let letters = random_letters().map_err(|error| self.node.internal(error))?;
         let key = format!("{MEMBERS_KEY}{letters}");
-        let sharing = Command::of(Write::Access(AccessChange::ShareKey { key }));
+        let sharing = Command::of(Write::Access(AccessChange::SetPeerKey { key }));
         self.write(&sharing.by(Author::Operator), Deadline::after(patience)).await.map(drop)
     }
 }

@@ -203,10 +203,10 @@ impl Service {
         out.gauge("watch_queue_bytes", "Bytes of changes that wait for slow clients", watch.queue_bytes);
         let queued = "Revisions that wait for slow clients, once for each watcher";
         out.gauge("watch_queue_revisions", queued, self.watch.queued_revisions());
-        out.gauge("watch_recent_bytes", "Bytes of the newest changes in memory", watch.recent_bytes);
+        out.gauge("watch_cache_bytes", "Bytes of the newest changes in memory", watch.recent_bytes);
         out.counter("watch_events", "Changes handed to watchers", watch.events);
         out.counter("watch_fell_behind", "Times that a watcher's client read too slowly", watch.fell_behind);
-        out.counter("watch_catch_up_turns", "Pieces of history read for watchers", watch.catch_up_turns);
+        out.counter("watch_catch_up_batches", "Pieces of history read for watchers", watch.catch_up_turns);
         out.counter("watch_disk_reads", "Reads of changes from disk for watchers", watch.disk_reads);
         out.counter("watch_compacted", "Watchers ended by a compaction", watch.compacted);
     }
@@ -214,10 +214,10 @@ impl Service {
     fn storage_figures(&self, out: &mut Figures) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let log = self.node.log.metrics();
-        out.counter("log_appended_entries", "Entries appended to the log", log.appended_entries);
-        out.counter("log_appended_bytes", "Bytes appended to the log", log.appended_bytes);
-        out.times("log_sync_duration_seconds", "Synced writes of the log", log.syncs);
-        out.gauge("log_cache_bytes", "Bytes of recent log entries in memory", log.cache_bytes);
+        out.counter("raft_log_appended_entries", "Entries appended to the log", log.appended_entries);
+        out.counter("raft_log_appended_bytes", "Bytes appended to the log", log.appended_bytes);
+        out.times("raft_log_fsync_duration_seconds", "Synced writes of the log", log.syncs);
+        out.gauge("raft_log_cache_bytes", "Bytes of recent log entries in memory", log.cache_bytes);
         let apply = self.node.store.counters();
         out.counter("applied_entries", "Log entries applied", get(&apply.entries));
         let batches = "Batches in which entries are applied";
@@ -259,7 +259,7 @@ impl Service {
         );
         out.gauge("keys_estimate", "Estimated number of keys", store.approximate_keys());
         out.gauge("state_bytes", "Bytes of the state on disk", store.disk_bytes());
-        out.gauge("log_bytes", "Bytes of the log on disk", self.node.data.log_bytes());
+        out.gauge("raft_log_bytes", "Bytes of the log on disk", self.node.data.log_bytes());
         self.integrity_figures(out);
         let space = &self.node.space;
         out.gauge("disk_free_bytes", "Free bytes of the data folder's disk", space.room().free);
@@ -279,23 +279,23 @@ impl Service {
     fn integrity_figures(&self, out: &mut Figures) {
         let soundness = &self.node.soundness;
         out.gauge(
-            "data_damaged",
+            "storage_corrupt",
             "Whether this node's data is damaged, so that it serves nobody (0 or 1)",
             u64::from(soundness.is_damaged()),
         );
         out.gauge(
-            "data_differs",
+            "hash_mismatch",
             "Whether members hold different data, or the only voter's is damaged, as far as this node knows (0 or 1)",
             u64::from(soundness.difference().is_some()),
         );
         let comparisons = soundness.comparisons.load(Ordering::Relaxed);
-        out.counter("data_comparisons", "Comparisons of this node's data with the others'", comparisons);
+        out.counter("hash_checks", "Comparisons of this node's data with the others'", comparisons);
         let scrubbed = soundness.scrubbed_bytes.load(Ordering::Relaxed);
         out.counter("scrubbed_bytes", "Bytes of the state that were read for their checksums", scrubbed);
         out.gauge(
-            "data_rebuilt_timestamp_seconds",
+            "last_repair_timestamp_seconds",
             "When this node's data was last repaired, in seconds since 1970, or 0",
-            soundness.rebuilt_ms.unwrap_or(0) / 1_000,
+            soundness.last_repair_ms.unwrap_or(0) / 1_000,
         );
     }
 

@@ -39,9 +39,9 @@ impl Reach {
             (is_beyond_loopback(&self.clients), is_beyond_loopback(&self.plain_clients));
         let has_secret = security.secret().is_some();
         let mut found = Vec::new();
-        let mut tell = |way: &str, message: &str, command: &str| {
+        let mut tell = |code: &str, message: &str, command: &str| {
             found.push(Opening {
-                way: way.to_owned(),
+                code: code.to_owned(),
                 message: message.to_owned(),
                 command: command.to_owned(),
             });
@@ -49,14 +49,14 @@ impl Reach {
         if is_beyond_loopback(&self.peers) && !security.proves_members() {
             let message = "strangers can still pass for nodes; once all nodes have changed over, end that";
             if has_secret {
-                tell("members", message, "kvorum serve … --cluster-secret-optional=false");
+                tell("peer_auth_disabled", message, "kvorum serve … --cluster-secret-optional=false");
             } else if peers.trusted_ca_file.is_some() {
-                tell("members", message, "kvorum serve … --peer-allow-plaintext=false");
+                tell("peer_auth_disabled", message, "kvorum serve … --peer-allow-plaintext=false");
             } else {
                 let message = "nodes prove nothing to each other, so a stranger on the network can pass for \
                                one; make a secret, put it into the data folder of each node, and restart \
                                them together";
-                tell("members", message, "(umask 077; openssl rand -hex 32 >secret)");
+                tell("peer_auth_disabled", message, "(umask 077; openssl rand -hex 32 >secret)");
             }
         }
         let plain = "data and passwords of clients cross the network in the clear";
@@ -66,17 +66,17 @@ impl Reach {
                 "{plain}; make certificates, and restart the nodes together, each with its --cert-file and \
                  --key-file"
             );
-            tell("plain_text", &message, &certificates_for(nodes));
+            tell("tls_disabled", &message, &certificates_for(nodes));
         } else if has_plain {
             tell(
-                "plain_text",
+                "tls_disabled",
                 &format!("{plain} at an http:// URL"),
                 "etcd … --listen-client-urls https://HOST:PORT",
             );
         } else if is_plain {
             let message =
                 format!("{plain} unless they speak TLS; once all do, start each node without that choice");
-            tell("plain_text", &message, "kvorum serve … --allow-plaintext=false");
+            tell("tls_disabled", &message, "kvorum serve … --allow-plaintext=false");
         }
         if !has_users && (is_plain || (has_clients && clients.trusted_ca_file.is_none())) {
             let message = "authentication is off, so everybody who reaches a node reads and writes all keys";
@@ -90,7 +90,7 @@ impl Reach {
             } else {
                 "kvorum auth enable"
             };
-            tell("no_authentication", message, command);
+            tell("auth_disabled", message, command);
         }
         found
     }
@@ -132,12 +132,12 @@ impl Service {
 async fn log_changes(service: Weak<Service>, mut rules: watch::Receiver<u64>) {
     let mut told: Vec<Opening> = Vec::new();
     while let Some(open) = service.upgrade().map(|service| service.openings()) {
-        let lacks = |all: &[Opening], one: &Opening| all.iter().all(|other| other.way != one.way);
-        for Opening { way, message, command } in open.iter().filter(|one| lacks(&told, one)) {
-            tracing::warn!(way, "this node is open: {message}: `{command}`");
+        let lacks = |all: &[Opening], one: &Opening| all.iter().all(|other| other.code != one.code);
+        for Opening { code, message, command } in open.iter().filter(|one| lacks(&told, one)) {
+            tracing::warn!(code, "this node is open: {message}: `{command}`");
         }
-        for Opening { way, .. } in told.iter().filter(|one| lacks(&open, one)) {
-            tracing::info!(way, "this node is no longer open in this way");
+        for Opening { code, .. } in told.iter().filter(|one| lacks(&open, one)) {
+            tracing::info!(code, "this node is no longer open in this way");
         }
         told = open;
         if rules.changed().await.is_err() {
@@ -217,9 +217,9 @@ mod tests {
     fn the_status_tells_the_openings_that_there_are_now() {
         let node = Node::start_alone(NOWHERE, |_| {});
         node.replica.service.show_openings(at("10.0.0.1:1"));
-        let open = node.replica.service.status().open;
-        let ways: Vec<_> = open.iter().map(|opening| opening.way.as_str()).collect();
-        assert_eq!(ways, ["members", "plain_text", "no_authentication"]);
+        let open = node.replica.service.status().security_warnings;
+        let ways: Vec<_> = open.iter().map(|opening| opening.code.as_str()).collect();
+        assert_eq!(ways, ["peer_auth_disabled", "tls_disabled", "auth_disabled"]);
         assert_eq!(open[1].command, "kvorum cert --node kv1=127.0.0.1");
     }
 }

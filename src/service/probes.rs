@@ -43,7 +43,7 @@ impl Service {
     /// counts.
     pub fn show_certificates(&self, days: impl Fn() -> i64 + Send + Sync + 'static) {
         // Once for a node, at its start.
-        let _ = self.stats.certificate_days.set(Box::new(days));
+        let _ = self.stats.cert_expires_in_days.set(Box::new(days));
     }
 
     /// Ends all watches, and tells their clients that this node stops.

@@ -30,7 +30,7 @@ pub(super) struct Stats {
     /// Figures of what lies above the service.
     pub(super) more_figures: OnceLock<MoreFigures>,
     /// Tells the days until a certificate of the node ends.
-    pub(super) certificate_days: OnceLock<CertificateDays>,
+    pub(super) cert_expires_in_days: OnceLock<CertificateDays>,
     /// The places at which the node listens.
     pub(super) reach: OnceLock<Reach>,
 }
@@ -92,7 +92,7 @@ impl Stats {
             heat: Heat::new(tokio::time::Instant::now()),
             timeline: Timeline::default(),
             more_figures: OnceLock::new(),
-            certificate_days: OnceLock::new(),
+            cert_expires_in_days: OnceLock::new(),
             reach: OnceLock::new(),
         }
     }

@@ -25,7 +25,7 @@ pub struct MemberStatus {
     pub addr: String,
     /// The address to which it is to move; absent unless it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moves_to: Option<String>,
+    pub pending_addr: Option<String>,
     /// `voter` or `learner`.
     pub role: String,
     /// True if it leads.
@@ -127,14 +127,14 @@ impl Service {
             resident_bytes: resident_bytes(),
             uptime_seconds: self.stats.started.elapsed().as_secs(),
             alarms: self.node.known_alarms().into_iter().map(RaisedAlarm::of).collect(),
-            members_are_proven: self.node.config.security.proves_members(),
-            certificate_days: self.stats.certificate_days.get().map(|days| days()),
-            damage: self.node.divergence().or_else(|| self.upkeep.integrity.damage()),
-            rebuilt_ms: self.node.soundness.rebuilt_ms,
+            peers_authenticated: self.node.config.security.proves_members(),
+            cert_expires_in_days: self.stats.cert_expires_in_days.get().map(|days| days()),
+            corruption: self.node.divergence().or_else(|| self.upkeep.integrity.damage()),
+            last_repair_ms: self.node.soundness.last_repair_ms,
             superseded: self.node.transport.contacts().departed(),
             settings: self.node.config.shared_settings(),
             archiver: self.backups.archiver_status(),
-            open: self.openings(),
+            security_warnings: self.openings(),
         }
     }
 
@@ -185,7 +185,7 @@ impl Service {
             MemberStatus {
                 id: *id,
                 addr: addr.clone(),
-                moves_to: moving.as_ref().filter(|it| it.id == *id).map(|it| it.addr.clone()),
+                pending_addr: moving.as_ref().filter(|it| it.id == *id).map(|it| it.addr.clone()),
                 role: if voters.contains(id) { "voter" } else { "learner" }.to_owned(),
                 leader: leader_id == Some(*id),
                 reachable: status.is_some(),

@@ -78,7 +78,7 @@ pub struct TimelineStep {
     pub ready: Vec<u64>,
     /// Their figures together.
     #[serde(flatten)]
-    pub figures: StepFigures,
+    pub metrics: StepFigures,
 }
 
 /// One step of one node.
@@ -87,7 +87,7 @@ struct Sample {
     step: u64,
     node: NodeId,
     ready: bool,
-    figures: StepFigures,
+    metrics: StepFigures,
 }
 
 /// The part of a question for a status that asks for samples too. Releases that keep none ignore it.
@@ -143,9 +143,9 @@ impl Timeline {
             time_ms: step * STEP_MS,
             nodes: nodes.keys().copied().collect(),
             ready: nodes.values().filter(|sample| sample.ready).map(|sample| sample.node).collect(),
-            figures: nodes
+            metrics: nodes
                 .values()
-                .map(|sample| sample.figures)
+                .map(|sample| sample.metrics)
                 .fold(StepFigures::default(), StepFigures::and),
         };
         self.0.lock().range(..=now_ms.saturating_sub(SETTLED_MS) / STEP_MS).map(together).collect()
@@ -228,7 +228,7 @@ async fn keep(service: Weak<Service>, mut before: Counted) -> Option<()> {
             step: (now_ms + STEP_MS / 2) / STEP_MS,
             node: service.node.id(),
             ready: service.consensus.trouble().is_none(),
-            figures: counted.since(&before),
+            metrics: counted.since(&before),
         };
         service.stats.timeline.add(service.node.is_member().then_some(sample), now_ms);
         before = counted;
@@ -240,8 +240,8 @@ mod tests {
     use super::*;
 
     fn sample(step: u64, node: NodeId, writes: f64, write_us: Option<[u64; 2]>) -> Sample {
-        let figures = StepFigures { writes, write_us, ..StepFigures::default() };
-        Sample { step, node, ready: write_us.is_some(), figures }
+        let metrics = StepFigures { writes, write_us, ..StepFigures::default() };
+        Sample { step, node, ready: write_us.is_some(), metrics }
     }
 
     #[test]
@@ -252,8 +252,8 @@ mod tests {
         // Each sample comes by several ways.
         timeline.add([samples, samples].concat(), 7 * STEP_MS);
         assert_eq!(timeline.read(7 * STEP_MS), [], "the others may not have been asked yet");
-        let figures = StepFigures { writes: 0.3, write_us: Some([8, 90]), ..StepFigures::default() };
-        let step = TimelineStep { time_ms: 7 * STEP_MS, nodes: vec![1, 2, 3], ready: vec![1, 2], figures };
+        let metrics = StepFigures { writes: 0.3, write_us: Some([8, 90]), ..StepFigures::default() };
+        let step = TimelineStep { time_ms: 7 * STEP_MS, nodes: vec![1, 2, 3], ready: vec![1, 2], metrics };
         assert_eq!(timeline.read(7 * STEP_MS + SETTLED_MS), [step]);
     }
 

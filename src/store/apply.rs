@@ -125,7 +125,7 @@ pub fn apply(
 ) -> Result<Outcome, StorageError> {
     // First of all, so that no alarm and no remembered answer leads past it.
     let mut attached = |lease, from: &Bytes| session.first_lease_key(lease, from);
-    if let Some(refusal) = access.rules.judge(&command.author, Request::Write(command), &mut attached)? {
+    if let Some(refusal) = access.rules.judge(&command.principal, Request::Write(command), &mut attached)? {
         return Ok(refused(session, Rejection::Access(refusal)));
     }
     match &command.idempotency {

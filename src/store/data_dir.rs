@@ -7,13 +7,13 @@
 //! DATA/BALLAST           room for a start on a full disk; not always there
 //! DATA/secret            the cluster's secret, if an operator has put it here
 //! DATA/operator-token    lets who can read it do everything on this node, until it restarts
-//! DATA/seeks-vote        there as long as the node is a learner that is to vote
-//! DATA/members           who the members are, for a start at which the state can't say it
-//! DATA/copied            there while the state is a copy of a peer's that nobody has confirmed
-//! DATA/damage            when and why the folder was rebuilt last, or is to be (JSON)
-//! DATA/damaged/          what it held before, if there was room for it
+//! DATA/promote-pending   there as long as the node is a learner that is to vote
+//! DATA/membership.json   who the members are, for a start at which the state can't say it
+//! DATA/state-unverified  there while the state is a copy of a peer's that nobody has confirmed
+//! DATA/repair.json       when and why the folder was rebuilt last, or is to be (JSON)
+//! DATA/corrupt/          what it held before, if there was room for it
 //! DATA/tls/              certificates that the node has made for itself, if it was told to
-//! DATA/moments           when the node had reached which revision; only notes
+//! DATA/revision-times    when the node had reached which revision; only notes
 //! DATA/member.restored/  etcd's restored files, until the node is a member; then `member.imported/`
 //! DATA/log/              the Raft log (RocksDB)
 //! DATA/state/CURRENT     name of the generation that is in use
@@ -161,7 +161,7 @@ pub struct DataDir {
     root: PathBuf,
     node_id: NodeId,
     belonging: Mutex<Option<Belonging>>,
-    /// The last [`Belonging::catches_up_to`] that the log has reached since the directory was opened.
+    /// The last [`Belonging::vote_after`] that the log has reached since the directory was opened.
     caught_up_to: Mutex<Option<LogPosition>>,
     /// Whether it was to be refounded when it was opened.
     refounds: bool,
@@ -204,7 +204,7 @@ impl DataDir {
                 wanted: node_id,
             });
         }
-        if identity.recovers {
+        if identity.recovery_in_progress {
             return Err(DataDirError::HalfRecovered(root.into()));
         }
         // A crash leaves it, with as much in it as the state has.
@@ -238,8 +238,8 @@ impl DataDir {
             node_id: identity.node_id,
             belonging: Mutex::new(belonging),
             caught_up_to: Mutex::new(None),
-            refounds: identity.refounds,
-            recovers: identity.recovers,
+            refounds: identity.force_new_cluster,
+            recovers: identity.recovery_in_progress,
             former: former_cluster(root),
             _lock: lock,
         })

@@ -190,7 +190,7 @@ pub(super) fn open_current(state: &Path, options: &EngineOptions) -> Result<Gene
 
 /// An empty generation for a node whose own can't be read. It is never the one in use, and goes again.
 pub(super) fn open_void(state: &Path, options: &EngineOptions) -> Result<Generation, StorageError> {
-    let path = state.join("void");
+    let path = state.join("no-state");
     remove_dir(&path)?;
     let store = Store::open(&path, options)?;
     let (retired, removals) = (AtomicBool::new(true), Arc::default());

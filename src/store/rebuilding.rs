@@ -23,9 +23,9 @@ use super::state_recovery::{Ground, begin_anew};
 use crate::error::StorageError;
 
 /// The file with the note. It stays as long as no other takes its place, for it says when that was.
-const NOTE: &str = "damage";
+const NOTE: &str = "repair.json";
 /// The folder for what was damaged.
-const COPY: &str = "damaged";
+const COPY: &str = "corrupt";
 /// How often what is set aside has to fit into the free space, so that it may stay: what comes in its
 /// place grows, and is merged by writing it anew.
 const TIMES_FREE: u64 = 2;
@@ -43,9 +43,9 @@ pub enum Stage {
     /// Damage has ended the node once, and the next start looks again.
     Suspected,
     /// The damage is certain, and the folder still holds it.
-    Due,
+    Confirmed,
     /// The folder was emptied.
-    Done,
+    Repaired,
 }
 
 /// The last time that damage was found in the folder.
@@ -54,20 +54,20 @@ pub struct Rebuilding {
     /// The cluster that the folder belonged to, 16 hexadecimal digits.
     pub cluster_id: String,
     /// How the damage showed.
-    pub damage: String,
+    pub corruption: String,
     /// When it was found, in milliseconds of Unix time.
     pub time_ms: u64,
     /// The step that comes next, or that was the last.
     pub stage: Stage,
     /// True if it is the log that lost something, whatever of it can still be read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_log: bool,
+    pub log_corrupt: bool,
     /// The snapshot that a peer has sent for it, and the only one of which the state may be made then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     /// How many rebuildings there were shortly after each other by now.
     #[serde(default)]
-    pub together: u32,
+    pub recent_repairs: u32,
 }
 
 /// The part of the folder that is made anew.
@@ -85,18 +85,18 @@ impl Rebuilding {
         let last = Self::last(data).filter(|last| last.time_ms.abs_diff(time_ms) < TOGETHER_MS);
         Self {
             cluster_id: cluster_of(data).unwrap_or_default(),
-            damage: damage.to_owned(),
+            corruption: damage.to_owned(),
             time_ms,
             stage,
-            lacks_log: false,
+            log_corrupt: false,
             snapshot: None,
-            together: last.map_or(0, |last| last.together),
+            recent_repairs: last.map_or(0, |last| last.recent_repairs),
         }
     }
 
     /// True if the folder was rebuilt so often lately that its hardware must be broken.
     pub fn is_in_vain(&self) -> bool {
-        self.together >= MOST_TOGETHER
+        self.recent_repairs >= MOST_TOGETHER
     }
 
     /// The last one of the folder, if there ever was any.
@@ -120,7 +120,7 @@ impl Rebuilding {
     /// # Errors
     /// When the file system refuses.
     pub fn note(&self, data: &DataDir) -> Result<(), StorageError> {
-        if self.stage == Stage::Due {
+        if self.stage == Stage::Confirmed {
             // The one of now is what somebody may want to look at.
             remove_dir(&copy_in(data))?;
         }
@@ -139,7 +139,7 @@ impl Rebuilding {
 
     /// True if the data in the folder is certainly damaged, and the others are to send it anew.
     pub fn is_due(&self, data: &DataDir) -> bool {
-        self.stage == Stage::Due && self.concerns(data)
+        self.stage == Stage::Confirmed && self.concerns(data)
     }
 }
 
@@ -192,7 +192,7 @@ pub fn begin(data: &DataDir, space: &Space, note: Rebuilding, scope: Scope<'_>) 
         sync_dir(&copy)?;
     }
     sync_dir(data.root())?;
-    let damage = &note.damage;
+    let damage = &note.corruption;
     let rest = if is_kept {
         format!("what was damaged is set aside in {}", copy.display())
     } else {
@@ -200,14 +200,18 @@ pub fn begin(data: &DataDir, space: &Space, note: Rebuilding, scope: Scope<'_>) 
     };
     if let Scope::State(ground) = scope {
         begin_anew(data, ground)?;
-        tracing::warn!(damage, "this node's state is damaged, and is rebuilt from snapshot and log; {rest}");
+        tracing::warn!(
+            corruption = damage,
+            "this node's state is damaged, and is rebuilt from snapshot and log; {rest}"
+        );
     } else {
         tracing::warn!(
-            damage,
+            corruption = damage,
             "this node's log is damaged, and the others are sending it a full copy; {rest}"
         );
     }
-    Rebuilding { stage: Stage::Done, snapshot: None, together: note.together + 1, ..note }.write(data)
+    Rebuilding { stage: Stage::Repaired, snapshot: None, recent_repairs: note.recent_repairs + 1, ..note }
+        .write(data)
 }
 
 /// Whether what the folder holds may stay beside what is to come.
@@ -305,7 +309,7 @@ mod tests {
         Rebuilding::over(&data, Stage::Suspected, "a flipped bit", 4).note(&data).unwrap();
         assert!(!Rebuilding::last(&data).unwrap().is_due(&data), "it is not certain");
 
-        let due = Rebuilding::over(&data, Stage::Due, "a flipped bit", 5);
+        let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5);
         due.note(&data).unwrap();
         // As if the first start had ended between two of the parts.
         let copy = copy_in(&data);
@@ -320,7 +324,10 @@ mod tests {
         data.has_lost_its_log().unwrap();
         assert_eq!(data.belonging(), None);
         let last = Rebuilding::last(&data).unwrap();
-        assert_eq!((last.damage.as_str(), last.time_ms, last.stage), ("a flipped bit", 5, Stage::Done));
+        assert_eq!(
+            (last.corruption.as_str(), last.time_ms, last.stage),
+            ("a flipped bit", 5, Stage::Repaired)
+        );
 
         // All that came since stays.
         data.join(ClusterId(7), None).unwrap();
@@ -336,7 +343,7 @@ mod tests {
     fn a_folder_that_was_recovered_meanwhile_is_left_alone() {
         let tmp = tempfile::tempdir().unwrap();
         let data = used(tmp.path());
-        Rebuilding::over(&data, Stage::Due, "a flipped bit", 5).note(&data).unwrap();
+        Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5).note(&data).unwrap();
         drop(data);
         refound_at_start(tmp.path(), 3).unwrap();
         let data = DataDir::open(tmp.path(), 3).unwrap();
@@ -348,7 +355,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let (data, space) = (used(tmp.path()), Space::open(tmp.path(), 0).unwrap());
         let rebuild = |time_ms| {
-            let due = Rebuilding::over(&data, Stage::Due, "a flipped bit", time_ms);
+            let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", time_ms);
             begin(&data, &space, due, Scope::Everything).unwrap();
             Rebuilding::over(&data, Stage::Suspected, "another one", time_ms + 1).is_in_vain()
         };
@@ -363,7 +370,7 @@ mod tests {
         let data = used(tmp.path());
         // More than there is on any disk, and no byte of it is written.
         fs::File::create(data.state().join("gen-000001/000001.sst")).unwrap().set_len(1 << 42).unwrap();
-        let due = Rebuilding::over(&data, Stage::Due, "a flipped bit", 5);
+        let due = Rebuilding::over(&data, Stage::Confirmed, "a flipped bit", 5);
         begin(&data, &Space::open(tmp.path(), 0).unwrap(), due, Scope::Everything).unwrap();
         assert!(has_nothing(&data.state()) && !copy_in(&data).exists());
     }

@@ -1,7 +1,7 @@
 //! Refounding: a new cluster of one node begins with the state that another cluster has left.
 //!
 //! A backup that was unpacked and the folder of a last survivor end alike: as a folder that holds a
-//! whole state and no log that counts, and whose `IDENTITY` says `refounds`. When its node starts the
+//! whole state and no log that counts, and whose `IDENTITY` says `force_new_cluster`. When its node starts the
 //! next time, it makes itself the only member, at the address with which it was started. Its log
 //! begins behind the state: whoever joins later has to be sent a snapshot, for no log leads there.
 //!

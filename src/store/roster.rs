@@ -11,7 +11,7 @@ use crate::error::StorageError;
 use crate::{LogId, Member, Membership, NodeId, StoredMembership};
 
 /// The file with the note (JSON).
-const NOTE: &str = "members";
+const NOTE: &str = "membership.json";
 
 /// The members as the node last knew them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -154,7 +154,7 @@ impl Space {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let folder = self.folder.display();
-                tracing::warn!(free, %folder, "the disk is full; if the node can't start, make room on it");
+                tracing::warn!(free, dir = %folder, "the disk is full; if the node can't start, make room on it");
                 Ok(())
             }
             Err(error) => Err(StorageError::file("removing", path, &error)),

@@ -197,8 +197,10 @@ impl Survivor {
         let (Part::Damaged(_), Ok(Some(number))) = (&self.state, generation::current(&data.state())) else {
             return Ok(());
         };
-        let (state, copy) =
-            (generation::folder(&data.state(), number), SnapshotDir::incoming(&data.snapshots(), "mended")?);
+        let (state, copy) = (
+            generation::folder(&data.state(), number),
+            SnapshotDir::incoming(&data.snapshots(), "repaired")?,
+        );
         if !state.exists() {
             return Ok(());
         }

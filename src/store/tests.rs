@@ -157,7 +157,7 @@ fn command(index: u64, dice: &mut Dice) -> Command {
         let proposed_at_ms = 10 * index + dice.roll(100);
         let token = Bytes::from(format!("token {}", dice.roll(15)));
         let stamp = proposed_at_ms.is_multiple_of(2).then_some(proposed_at_ms % 64);
-        Idempotency { token, proposed_at_ms, expires_at_ms: proposed_at_ms + dice.roll(500), stamp }
+        Idempotency { key: token, proposed_at_ms, expires_at_ms: proposed_at_ms + dice.roll(500), stamp }
     });
     Command { condition, idempotency, ..Command::of(write) }
 }

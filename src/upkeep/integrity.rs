@@ -111,7 +111,7 @@ impl Integrity {
             watch,
         });
         node.runtime.spawn(give_up_copy(Arc::downgrade(&integrity), view()));
-        if let Some(interval) = node.config.storage.compare_interval {
+        if let Some(interval) = node.config.storage.corrupt_check_interval {
             node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
             node.runtime.spawn(roster::keep(Arc::downgrade(node), view()));
             node.runtime.spawn(roster::keep_key(Arc::downgrade(node), node.store.watch_rules()));
@@ -234,7 +234,7 @@ impl Integrity {
     /// it.
     pub fn starts_again_after_failure(&self) -> bool {
         let met = self.node.store.damage().or_else(|| self.node.log.damage());
-        let Some(damage) = met.filter(|_| self.node.config.storage.compare_interval.is_some()) else {
+        let Some(damage) = met.filter(|_| self.node.config.storage.corrupt_check_interval.is_some()) else {
             return false;
         };
         match start_again_over(&self.node.data, &damage) {
@@ -291,10 +291,10 @@ mod tests {
     #[test]
     fn damaged_data_that_was_set_aside_goes_when_it_is_due_though_nothing_is_compared() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, copy) = (dir.path().join("data"), dir.path().join("data/damaged"));
+        let (data, copy) = (dir.path().join("data"), dir.path().join("data/corrupt"));
         let change = |config: &mut Config| {
             config.data_dir.clone_from(&data);
-            config.storage.compare_interval = None;
+            config.storage.corrupt_check_interval = None;
         };
         drop(Node::start_alone(NOWHERE, change));
         // Nobody knows any more when that was.
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn the_only_node_serves_on_and_has_its_next_start_make_the_state_anew_of_its_log() {
         let node = Node::start_alone(NOWHERE, |config| {
-            config.storage.compare_interval = Some(Duration::from_millis(20));
+            config.storage.corrupt_check_interval = Some(Duration::from_millis(20));
             config.storage.scrub_interval = None;
         });
         let (caller, service) = (node.anyone(), &node.replica.service);
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn a_node_that_withdraws_serves_nobody() {
         // As if there were others, which nobody looks for.
-        let node = Node::start_alone(NOWHERE, |config| config.storage.compare_interval = None);
+        let node = Node::start_alone(NOWHERE, |config| config.storage.corrupt_check_interval = None);
         let (caller, service) = (node.anyone(), &node.replica.service);
         service.node.soundness.note_damage(&damage().to_string());
         let mut watches = caller.watches();
@@ -352,6 +352,6 @@ mod tests {
             assert!(refused.to_string().contains("block checksum mismatch"), "{refused}");
         }
         let status = node.run(caller.status()).unwrap();
-        assert!(!status.ready && status.not_ready_reason == status.damage, "{status:?}");
+        assert!(!status.ready && status.not_ready_reason == status.corruption, "{status:?}");
     }
 }

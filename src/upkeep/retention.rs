@@ -71,8 +71,8 @@ impl Retention {
         Self {
             snapshot_entries: config.raft.snapshot_log_entries,
             snapshot_bytes: space.part(SNAPSHOT_SHARE, config.raft.snapshot_log_bytes),
-            keep_bytes: space.part(KEEP_SHARE, config.raft.log_bytes_to_keep),
-            keep_entries: config.archive.is_some().then_some(config.raft.log_entries_to_keep),
+            keep_bytes: space.part(KEEP_SHARE, config.raft.raft_log_bytes_to_keep),
+            keep_entries: config.archive.is_some().then_some(config.raft.raft_log_entries_to_keep),
         }
     }
 

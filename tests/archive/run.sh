@@ -72,7 +72,7 @@ shut_door() {
 start_nodes() {
     local node
     for ((node = 0; node < NODES; node++)); do
-        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --backup-to "$ARCHIVE" --backup-interval-seconds 1
+        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --archive-url "$ARCHIVE" --archive-interval-seconds 1
     done
     form_kvorum nodes "$BASE_PORT" "$NODES"
 }
@@ -168,8 +168,8 @@ any_moment_comes_back() {
 is_sealed() {
     ENDPOINTS=127.0.0.1:$((SEALED + 10)) ARCHIVE=s3://backups/sealed SEAL=(--key-file "$ETCD_WORK/key")
     head -c 32 /dev/urandom | sha256sum | cut -c 1-64 >"$ETCD_WORK/key"
-    serve_kvorum sealed "$BINARY" "$SEALED" 0 --backup-to "$ARCHIVE" --backup-key-file "$ETCD_WORK/key" \
-        --backup-interval-seconds 1
+    serve_kvorum sealed "$BINARY" "$SEALED" 0 --archive-url "$ARCHIVE" --archive-key-file "$ETCD_WORK/key" \
+        --archive-interval-seconds 1
     form_kvorum sealed "$SEALED" 1 && until_true 'the node takes writes' change secret && remember secret &&
         until_true 'the archive has everything' has_all secret && comes_back secret || return
     SEAL=()

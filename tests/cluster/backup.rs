@@ -87,7 +87,7 @@ async fn a_key_begins_a_sealed_archive_and_nothing_without_its_seal_is_restored_
     let [target, key] = ["archive", "key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned());
     fs::write(&key, "7".repeat(64)).unwrap();
     let builder = Builder::new().options(|options| {
-        (options.backup_to, options.backup_interval_seconds) = (Some(target.clone()), Some(Seconds(1)));
+        (options.archive_url, options.archive_interval_seconds) = (Some(target.clone()), Some(Seconds(1)));
     });
     let mut cluster = builder.form(1).await;
     let cli = Cli::of(&cluster);
@@ -112,14 +112,14 @@ async fn a_key_begins_a_sealed_archive_and_nothing_without_its_seal_is_restored_
         let said = String::from_utf8_lossy(&refused.stderr);
         assert!(!refused.status.success() && said.contains("is not sealed"), "{words:?}: {refused:?}");
         assert_ne!(
-            cli.code(&[&words[..], &["--unsealed-until", "2020-01-01 12:00"]].concat()).await,
+            cli.code(&[&words[..], &["--unencrypted-until", "2020-01-01 12:00"]].concat()).await,
             Some(0)
         );
-        cli.ok(&[&words[..], &["--unsealed-until", "2200-01-01 12:00"]].concat()).await;
+        cli.ok(&[&words[..], &["--unencrypted-until", "2200-01-01 12:00"]].concat()).await;
     }
 
     cluster.node(1).terminate().await;
-    cluster.node(1).options_mut().backup_key_file = Some(key.clone().into());
+    cluster.node(1).options_mut().archive_key_file = Some(key.clone().into());
     cluster.node(1).start().await;
     cluster.put(1, "b", "2").await.ok();
     comes_back(&with_key, ", 2 keys").await;
@@ -147,8 +147,8 @@ async fn files_with_data_are_for_their_owner_alone() {
         shell.env_clear().env("KVORUM_ENDPOINTS", &addr).kill_on_drop(true);
         shell
     };
-    let serve = format!("serve --id 1 --http-addr {addr} --data-dir data --backup-to . 2>/dev/null");
-    let _node = command(&format!("{serve} --backup-interval-seconds 1")).spawn().unwrap();
+    let serve = format!("serve --id 1 --http-addr {addr} --data-dir data --archive-url . 2>/dev/null");
+    let _node = command(&format!("{serve} --archive-interval-seconds 1")).spawn().unwrap();
     for line in [
         "init",
         "put k v",

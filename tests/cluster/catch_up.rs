@@ -114,8 +114,8 @@ async fn the_log_is_shortened_while_a_node_is_slowly_sent_a_snapshot() {
     let slow = |options: &mut kvorum::config::Options| {
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
         options.snapshot_log_bytes = Some(ByteSize(1 << 20));
-        options.log_bytes_to_keep = Some(ByteSize(0));
-        options.log_entries_to_keep = Some(0);
+        options.raft_log_bytes_to_keep = Some(ByteSize(0));
+        options.raft_log_entries_to_keep = Some(0);
         options.learner_catch_up_timeout_ms = Some(Millis(600_000));
     };
     let mut cluster = Builder::new().options(slow).form(1).await;

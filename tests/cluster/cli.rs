@@ -384,7 +384,7 @@ async fn users_are_made_and_judged_and_who_has_forgotten_the_password_of_root_ge
     }
     let enable = ["auth", "enable", "--new-password", "forgotten"];
     assert_eq!(cli.code(&enable).await, Some(1), "its nodes could not know each other");
-    cli.ok(&[&enable[..], &["--allow-unproven-members"]].concat()).await;
+    cli.ok(&[&enable[..], &["--allow-unauthenticated-peers"]].concat()).await;
     let is_warned = || cluster.nodes[&1].log().contains("nodes can't tell members from strangers");
     eventually("the node has warned", async || is_warned().then_some(()).ok_or_else(String::new)).await;
     assert_eq!(cli.ok(&["auth", "status"]).await, "enabled\n");

@@ -74,7 +74,7 @@ impl SetupCluster {
     }
 }
 
-/// Starts three nodes whose operator has added `backup_to` and `access_log` to each file by hand. Returns the
+/// Starts three nodes whose operator has added `archive_url` and `access_log` to each file by hand. Returns the
 /// cluster and its peer port.
 async fn cluster_with_backup() -> (SetupCluster, String) {
     let [http_port, peer, grpc] = [(); 3].map(|()| free_addr().rsplit_once(':').unwrap().1.to_owned());
@@ -87,7 +87,7 @@ async fn cluster_with_backup() -> (SetupCluster, String) {
     let [archive, access] = ["archive", "access.log"].map(|name| cluster.operator.path(name));
     for id in 1..=3 {
         let added =
-            format!("backup_to = '{archive}'\nbackup_interval_seconds = 1\naccess_log = '{access}'\n");
+            format!("archive_url = '{archive}'\narchive_interval_seconds = 1\naccess_log = '{access}'\n");
         cluster.edit_config(id, |config| config + &added);
         cluster.start(id);
     }
@@ -108,7 +108,11 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
 
     // The replacement as the manual describes it.
     cluster
-        .until("kvorum setup --nodes kv4=127.0.0.4", true, "access_log, backup_interval_seconds, backup_to")
+        .until(
+            "kvorum setup --nodes kv4=127.0.0.4",
+            true,
+            "access_log, archive_interval_seconds, archive_url",
+        )
         .await;
     cluster.start(4);
     cluster.until(&format!("kvorum member replace 3 127.0.0.4:{peer}"), true, "").await;
@@ -120,16 +124,16 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
     // The same node without the option is reported while it is a follower.
     cluster.kill(4).await;
     cluster.until("kvorum leader transfer 1", true, "").await;
-    cluster.edit_config(4, |config| config.replace("backup_to", "#backup_to"));
+    cluster.edit_config(4, |config| config.replace("archive_url", "#archive_url"));
     cluster.start(4);
-    let mismatch = format!("backup_to differs between nodes: {archive} on nodes 1, 2; unset on node 4");
+    let mismatch = format!("archive_url differs between nodes: {archive} on nodes 1, 2; unset on node 4");
     cluster.until("kvorum status", true, &mismatch).await;
     cluster.until_backup_status(false, &mismatch).await;
     cluster.until_logged("configuration mismatch between nodes").await;
 
     cluster.until("kvorum leader transfer 4", true, "").await;
     cluster.until("kvorum put second 2", true, "").await;
-    let stopped = "continuous backup has stopped: node 4 is the leader and has no backup_to";
+    let stopped = "continuous backup has stopped: node 4 is the leader and has no archive_url";
     cluster.until("kvorum status", true, stopped).await;
     cluster.until_backup_status(false, stopped).await;
     cluster.until_logged("continuous backup has stopped").await;
@@ -138,12 +142,12 @@ async fn replaced_node_inherits_backup_and_one_without_it_is_reported_everywhere
     let scrape = format!("curl -s --noproxy '*' --cacert kvorum-setup/admin/ca.crt {url}");
     let metrics = cluster.until(&scrape, true, "kvorum_backup_stopped 1").await;
     let series =
-        r#"kvorum_config_mismatch{setting="backup_to",values="(hidden) on nodes 1, 2; unset on node 4"} 1"#;
+        r#"kvorum_config_mismatch{setting="archive_url",values="(hidden) on nodes 1, 2; unset on node 4"} 1"#;
     assert!(metrics.contains(series) && !metrics.contains(&archive), "{metrics}");
 
     // Another spelling of the same directory resolves it.
     cluster.kill(4).await;
-    cluster.edit_config(4, |config| format!("{config}backup_to = 'file://{archive}/'\n"));
+    cluster.edit_config(4, |config| format!("{config}archive_url = 'file://{archive}/'\n"));
     cluster.start(4);
     cluster.until_backup_status(true, "restorable from").await;
     cluster.until(&restore, true, ", 2 keys").await;
@@ -171,7 +175,8 @@ async fn backup_status_fails_at_every_node_while_target_or_leader_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let [target, away] = ["archive", "away"].map(|name| dir.path().join(name));
     let builder = Builder::new().options(|options| {
-        (options.backup_to, options.backup_interval_seconds) = (Some(target.display().to_string()), Some(Seconds(1)));
+        (options.archive_url, options.archive_interval_seconds) =
+            (Some(target.display().to_string()), Some(Seconds(1)));
     });
     let mut cluster = builder.form(3).await;
     until_backup_status(&cluster, &[1, 2, 3], 0, "restorable from").await;
@@ -197,10 +202,10 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     let key = dir.path().join("key");
     fs::write(&key, "5e".repeat(32)).unwrap();
     let target = dir.path().join("archive").display().to_string();
-    let mut cluster = Builder::new().options(|options| options.backup_to = Some(target)).form(1).await;
+    let mut cluster = Builder::new().options(|options| options.archive_url = Some(target)).form(1).await;
     let options = cluster.options_mut();
-    options.backup_to = Some("s3://id:hunter2@bucket/kv".to_owned());
-    options.backup_key_file = Some(key);
+    options.archive_url = Some("s3://id:hunter2@bucket/kv".to_owned());
+    options.archive_key_file = Some(key);
     options.quota_bytes = Some(ByteSize(1 << 30));
     options.auto_compaction_retention = Some("90m".to_owned().into());
     cluster.add_node(2).await;
@@ -216,7 +221,7 @@ async fn joining_learner_is_compared_without_revealing_its_secrets() {
     for line in [
         "quota_bytes differs between nodes: 0 on node 1; 1GiB on node 2",
         "auto_compaction_retention differs between nodes: unset on node 1; 90m on node 2",
-        "backup_key_file differs between nodes: unset on node 1; key with fingerprint ",
+        "archive_key_file differs between nodes: unset on node 1; key with fingerprint ",
     ] {
         assert!(shown.contains(line), "{shown}");
     }

@@ -21,7 +21,7 @@ use crate::support::load::{Acknowledged, Load};
 /// Nodes that look often.
 fn watchful() -> Builder {
     Builder::new().options(|options: &mut Options| {
-        options.compare_interval_ms = Some(Millis(200));
+        options.corrupt_check_interval_ms = Some(Millis(200));
         options.scrub_interval_seconds = Some(Seconds(1));
     })
 }
@@ -43,7 +43,7 @@ async fn damage_and_mend(cluster: &mut TestCluster, node: NodeId, writer: usize,
     cluster.assert_has_all(&acknowledged).await;
     let log = cluster.nodes[&node].log();
     assert!(log.contains("this node's data is damaged"), "it does not say so");
-    assert!(cluster.nodes[&node].data_dir().join("damaged/state").exists(), "there was room to keep it");
+    assert!(cluster.nodes[&node].data_dir().join("corrupt/state").exists(), "there was room to keep it");
 }
 
 /// Waits until `node` has made its damaged data anew, and serves again.
@@ -53,7 +53,7 @@ async fn until_mended(cluster: &TestCluster, node: NodeId) {
         let answer = http.send("GET", cluster.addr(node), "/v1/status", &[], "").await;
         let answer = answer.map_err(|trouble| trouble.to_string())?;
         let status: Status = serde_json::from_slice(&answer.body).map_err(|error| error.to_string())?;
-        if status.rebuilt_ms.is_some() && status.ready { Ok(()) } else { Err(format!("{status:?}")) }
+        if status.last_repair_ms.is_some() && status.ready { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
 }
@@ -266,7 +266,7 @@ async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() 
             if answer.status >= 300 {
                 return Err(answer.text());
             }
-            told += &cluster.status(node).await.damage.unwrap_or_default();
+            told += &cluster.status(node).await.corruption.unwrap_or_default();
         }
         if told.contains("no other voter has all of it") { Ok(()) } else { Err(told) }
     })
@@ -277,8 +277,8 @@ async fn two_damaged_nodes_go_on_serving_while_the_third_lacks_what_they_have() 
 /// their leader, node 1, where nobody looks. Node 3 was away meanwhile if it is to be.
 async fn unnoticed_damage(is_one_away: bool) -> (TestCluster, BTreeMap<String, Acknowledged>) {
     let builder = Builder::new().options(|options| {
-        options.compare_interval_ms = Some(Millis(200));
-        options.log_entries_to_keep = Some(0);
+        options.corrupt_check_interval_ms = Some(Millis(200));
+        options.raft_log_entries_to_keep = Some(0);
     });
     let mut cluster = builder.form(3).await;
     if is_one_away {
@@ -316,7 +316,7 @@ async fn damage_that_nobody_has_read_reaches_neither_a_node_that_was_away_nor_a_
         }
         until_mended(&cluster, 1).await;
         cluster.assert_has_all(&acknowledged).await;
-        assert_eq!(cluster.status(taker).await.rebuilt_ms, None, "node {taker} was given the damage");
+        assert_eq!(cluster.status(taker).await.last_repair_ms, None, "node {taker} was given the damage");
     }
 }
 

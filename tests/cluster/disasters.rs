@@ -177,7 +177,7 @@ async fn until_archived(cluster: &TestCluster, archive: &Path, revision: i64) {
 
 /// The time at which the last of all nodes has noted `revision`, in milliseconds of Unix time.
 async fn time_of(cluster: &TestCluster, revision: i64) -> u64 {
-    let (path, mut latest) = (format!("/v1/moments?revision={revision}"), 0);
+    let (path, mut latest) = (format!("/v1/revision?revision={revision}"), 0);
     for addr in cluster.addrs() {
         let noted = eventually("a node has noted the time", async || {
             let noted = cluster.http.get(&addr, &path).await.ok().json();
@@ -192,8 +192,8 @@ async fn time_of(cluster: &TestCluster, revision: i64) -> u64 {
 async fn a_slip_is_undone_while_the_cluster_goes_on_and_an_archive_gives_any_moment_back_without_one() {
     let archive = tempfile::tempdir().unwrap();
     let archived = |options: &mut Options| {
-        options.backup_to = Some(archive.path().to_str().unwrap().to_owned());
-        options.backup_interval_seconds = Some(Seconds(1));
+        options.archive_url = Some(archive.path().to_str().unwrap().to_owned());
+        options.archive_interval_seconds = Some(Seconds(1));
     };
     let mut cluster = Builder::new().options(archived).secret(SECRET).form(3).await;
     let mut operator = Operator::with_secret(SECRET);

@@ -279,7 +279,7 @@ async fn the_log_tells_of_slow_requests_and_at_debug_of_all_with_keys_and_withou
     member.signal(Signal::TERM);
     let lines = member.lines_up_to("stopped").await;
     let (put, range) =
-        (r#"[{"right":"write","key":"a"}]"#, r#"[{"right":"read","key":"a","range_end":"b"}]"#);
+        (r#"[{"permission":"write","key":"a"}]"#, r#"[{"permission":"read","key":"a","range_end":"b"}]"#);
     let told = |level: &str, message: &str, name: &str| -> Vec<_> {
         let lines = lines.iter().filter(|line| line["level"] == level && line["msg"] == message);
         lines.filter(|line| line["took"].is_string()).map(|line| json!([line[name], line["keys"]])).collect()
@@ -291,7 +291,7 @@ async fn the_log_tells_of_slow_requests_and_at_debug_of_all_with_keys_and_withou
         );
     }
     let calls = [json!(["/etcdserverpb.KV/Put", put]), json!(["/etcdserverpb.KV/Range", range])];
-    assert_eq!(told("debug", "request stats", "call"), calls);
+    assert_eq!(told("debug", "request stats", "method"), calls);
     assert!(lines.iter().any(|line| line["msg"] == "start: the state is open"));
     let log = fs::read_to_string(member.log()).unwrap();
     assert!(!log.contains("c2VjcmV0") && !log.contains("\"secret"), "{log}");

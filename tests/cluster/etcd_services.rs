@@ -525,7 +525,11 @@ async fn answers_beyond_what_may_be_in_flight_are_refused_and_hide_no_write() {
         let reading = json!({"then": [{"get": {"prefix": "k"}}]});
         cluster.http.post(cluster.addr(through), "/v1/txn", &reading).await.error(429, "overloaded");
         let writing = json!({"then": [{"put": {"key": key, "value": "v"}}, {"get": {"prefix": "k"}}]});
-        cluster.http.post(cluster.addr(through), "/v1/txn", &writing).await.error(409, "answer_lost");
+        cluster
+            .http
+            .post(cluster.addr(through), "/v1/txn", &writing)
+            .await
+            .error(409, "response_unavailable");
         assert_eq!(cluster.get(through, &key, "linearizable").await.as_deref(), Some("v"));
 
         // Answers that fit are given, and nothing stays counted.
@@ -589,9 +593,9 @@ async fn a_raised_alarm_is_told_in_etcds_words_and_over_http() {
     assert_refused(keys.range(range(false)).await, Code::DataLoss, corrupt);
     // The refusal of a linearizable read has shown that this node knows.
     assert_refused(keys.range(range(true)).await, Code::DataLoss, corrupt);
-    cluster.put(3, "k", "v").await.error(500, "corrupt");
+    cluster.put(3, "k", "v").await.error(500, "corrupt_alarm");
     for path in ["/v1/kv/k", "/v1/kv?prefix=k"] {
-        cluster.http.get(cluster.addr(3), path).await.error(500, "corrupt");
+        cluster.http.get(cluster.addr(3), path).await.error(500, "corrupt_alarm");
     }
     let mut maintenance = client.clone();
     maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap();

@@ -63,7 +63,8 @@ async fn a_folder_without_its_log_is_refused_and_good_again_with_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_whose_state_can_t_be_made_again_is_refused_and_good_again_with_it() {
-    let mut cluster = Builder::new().options(|options| options.log_entries_to_keep = Some(0)).form(1).await;
+    let mut cluster =
+        Builder::new().options(|options| options.raft_log_entries_to_keep = Some(0)).form(1).await;
     cluster.put(1, "k", "v").await.ok();
     cluster.http.call("POST", cluster.addr(1), "/v1/snapshot", &[], "").await.ok();
     let data_dir = cluster.nodes[&1].data_dir();

@@ -59,7 +59,7 @@ async fn nodes_of_one_list_form_a_cluster_and_members_that_return_empty_form_no_
     until_logged(&cluster, 2, &format!("the node at {} is not there", cluster.addr(4))).await;
     let (reason, details) = cluster.put(2, "k", "lost").await.error(503, "unavailable");
     assert!(reason.contains("once 2 of the 3 nodes are up") && details["no_cluster"] == true, "{reason}");
-    cluster.http.post(cluster.addr(2), "/init", &json!([])).await.error(409, "unreachable_majority");
+    cluster.http.post(cluster.addr(2), "/init", &json!([])).await.error(409, "no_quorum");
 
     for id in [3, 4] {
         cluster.node(id).start().await;
@@ -85,7 +85,7 @@ async fn two_people_who_obey_two_logs_at_once_make_one_cluster_which_the_missing
     // A node from elsewhere makes up for none of the list.
     cluster.add_node(4).await;
     let with_another = json!([[3, cluster.addr(3)], [4, cluster.addr(4)]]);
-    cluster.http.post(cluster.addr(3), "/init", &with_another).await.error(409, "unreachable_majority");
+    cluster.http.post(cluster.addr(3), "/init", &with_another).await.error(409, "no_quorum");
     cluster.node(4).kill();
     cluster.nodes.remove(&4);
 

@@ -131,7 +131,7 @@ async fn full_disks_refuse_puts_until_deletes_and_compaction_have_made_room() {
 async fn a_few_large_entries_are_purged_from_the_log_as_many_small_ones_are() {
     let short = |options: &mut Options| {
         options.snapshot_log_bytes = Some(ByteSize(4 * MIB));
-        options.log_bytes_to_keep = Some(ByteSize(MIB));
+        options.raft_log_bytes_to_keep = Some(ByteSize(MIB));
     };
     let cluster = Builder::new().options(short).form(1).await;
     for number in 0..20 {

@@ -217,7 +217,8 @@ async fn a_voter_that_lost_its_log_does_not_help_to_elect_a_leader() {
 /// The log and the snapshot hold everything that the state does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_state_makes_it_anew() {
-    let mut cluster = Builder::new().options(|options| options.log_entries_to_keep = Some(1)).form(3).await;
+    let mut cluster =
+        Builder::new().options(|options| options.raft_log_entries_to_keep = Some(1)).form(3).await;
     let node = cluster.other_than(cluster.leader().await);
     for number in 0..20 {
         cluster.put(node, &format!("early-{number}"), "v").await.ok();

@@ -110,7 +110,7 @@ async fn crowd(cluster: &TestCluster, token: &str) {
         other.ok();
         let refused: Vec<_> = puts.iter().filter(|put| put.status / 100 != 2).collect();
         for put in &refused {
-            put.error(429, "user_overloaded");
+            put.error(429, "throttled");
         }
         let codes: Vec<_> = calls.into_iter().filter_map(Result::err).map(|refusal| refusal.code()).collect();
         assert!(codes.iter().all(|code| *code == Code::ResourceExhausted), "{codes:?}");
@@ -167,7 +167,7 @@ async fn requests_of_every_front_are_limited_by_user_and_told_in_the_access_log(
         .iter()
         .map(|line| {
             let text = |name: &str| line[name].as_str().unwrap_or("-").to_owned();
-            format!("{} {} {} {}", text("user"), text("front"), text("call"), text("outcome"))
+            format!("{} {} {} {}", text("user"), text("api"), text("method"), text("outcome"))
         })
         .collect();
     for line in [

@@ -257,7 +257,7 @@ async fn late_duplicate_of_a_migration_restores_no_deleted_key() {
         }
         sent
     };
-    let (cli, migrate) = (Cli::of(&old), ["migrate", "--from", &from, "--to", &through, "--hand-over"]);
+    let (cli, migrate) = (Cli::of(&old), ["migrate", "--from", &from, "--to", &through, "--cutover"]);
     let (sent, _) = tokio::join!(record, cli.ok(&migrate));
     assert_eq!(client_of(&new).delete("k").await.unwrap().deleted, 1);
 

@@ -109,7 +109,7 @@ async fn a_new_majority_that_cannot_be_reached_needs_force() {
         cluster.add_learner(1, id).await.ok();
         cluster.node(id).kill();
     }
-    let (message, _) = cluster.change_membership(1, &[1, 2, 3]).await.error(409, "unreachable_majority");
+    let (message, _) = cluster.change_membership(1, &[1, 2, 3]).await.error(409, "no_quorum");
     assert!(message.contains("[2, 3]"), "{message}");
     assert_eq!(cluster.voters(1).await, [1]);
     cluster.put(1, "k", "v").await.ok();
@@ -318,7 +318,7 @@ async fn change_that_needs_a_voter_being_refilled_is_refused_even_with_force() {
         ("POST", "/change-membership?force=true", "[1,2,3,4]"),
     ] {
         let refused = cluster.http.call(method, cluster.addr(2), path, &[], body).await;
-        let (message, _) = refused.error(409, "unreachable_majority");
+        let (message, _) = refused.error(409, "no_quorum");
         assert!(message.contains("may not vote yet"), "{path} {body}: {message}");
     }
     let by_etcd =
@@ -330,7 +330,7 @@ async fn change_that_needs_a_voter_being_refilled_is_refused_even_with_force() {
     // Without node 2 no change can be committed, and no voter can take over.
     cluster.node(2).kill();
     let removal = cluster.http.call("DELETE", cluster.addr(1), "/v1/members/4", &[], "").await;
-    removal.error(409, "unreachable_majority");
+    removal.error(409, "no_quorum");
     let transfer = cluster.http.post(cluster.addr(1), "/v1/leader/transfer", &json!({})).await;
     transfer.error(409, "unreachable_successor");
     cluster.node(2).start().await;

@@ -57,9 +57,9 @@ async fn a_new_cluster_goes_on_with_the_revisions_the_history_and_the_leases_of_
     old.put(1, "k-a", "third").await.ok();
     let (keys, revision) = (old.scan(1, "k-", "linearizable").await, old.settle().await.revision);
     let to = place(&new).await;
-    let migrate = ["migrate", "--from", &from, "--to", &to, "--hand-over", "--json"];
+    let migrate = ["migrate", "--from", &from, "--to", &to, "--cutover", "--json"];
     let done: Value = serde_json::from_str(&cli.ok(&migrate).await).unwrap();
-    assert_eq!((&done["handed_over_at"], &done["leases"]), (&json!(revision), &json!(1)), "{done}");
+    assert_eq!((&done["cutover_revision"], &done["leases"]), (&json!(revision), &json!(1)), "{done}");
     assert_eq!((keys.len(), &done["keys"]), (301, &json!(302)));
 
     assert_eq!(new.scan(1, "k-", "linearizable").await, keys);
@@ -84,14 +84,14 @@ async fn a_cluster_that_is_no_copy_is_left_alone_and_an_empty_one_gets_all_of_th
     let other = with_grpc().beside_another().form(1).await;
     other.put(1, "k-b", "other").await.ok();
     let to = place(&other).await;
-    assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &to, "--hand-over"]).await, Some(4));
+    assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &to, "--cutover"]).await, Some(4));
     assert_eq!(other.scan(1, "k-", "linearizable").await.len(), 1);
-    assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &from, "--hand-over"]).await, Some(4));
+    assert_eq!(cli.code(&["migrate", "--from", &from, "--to", &from, "--cutover"]).await, Some(4));
     old.put(1, "k-a", "last").await.ok();
 
     let new = with_grpc().beside_another().form(1).await;
     let to = place(&new).await;
-    cli.ok(&["migrate", "--from", &from, "--to", &to, "--hand-over", "--no-alarms"]).await;
+    cli.ok(&["migrate", "--from", &from, "--to", &to, "--cutover", "--no-alarms"]).await;
     old.put(1, "k-a", "goes on").await.ok();
     let there = Cli::of(&new);
     assert_eq!(there.ok(&["get", "k-a"]).await, "last");

@@ -9,8 +9,8 @@ use crate::support::load::Load;
 use crate::support::node::{copy_dir, free_addr};
 
 async fn ask_to_move(cluster: &TestCluster, through: u64, id: u64, addr: &str) -> Answer {
-    let (path, body) = (format!("/v1/members/{id}/move"), json!({ "addr": addr }).to_string());
-    cluster.http.call("POST", cluster.addr(through), &path, &[], body).await
+    let (path, body) = (format!("/v1/members/{id}"), json!({ "addr": addr }).to_string());
+    cluster.http.call("PATCH", cluster.addr(through), &path, &[], body).await
 }
 
 /// Announces a move, and gives why it is pending.
@@ -22,7 +22,7 @@ async fn announce(cluster: &TestCluster, through: u64, id: u64, addr: &str) -> S
 /// The address of member `id` and the one to which it moves, as node `from` lists them.
 async fn listed(cluster: &TestCluster, from: u64, id: u64) -> (String, Option<String>) {
     let member = cluster.members(from).await.members.into_iter().find(|it| it.id == id).unwrap();
-    (member.addr, member.moves_to)
+    (member.addr, member.pending_addr)
 }
 
 /// Kills a node, starts it at `addr`, and waits until it has heard that it is a member there.

@@ -86,12 +86,12 @@ async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() 
         "/snapshot",
         "/forward",
         "/manage",
-        "/introduce",
+        "/handshake",
         "/join",
         "/peer-status",
     ] {
-        send(&cluster, 1, path, &named, &coup(2)).await.error(401, "unauthorized");
-        send(&cluster, 1, path, &said, &coup(2)).await.error(401, "unauthorized");
+        send(&cluster, 1, path, &named, &coup(2)).await.error(401, "invalid_cluster_secret");
+        send(&cluster, 1, path, &said, &coup(2)).await.error(401, "invalid_cluster_secret");
     }
     for (method, path, body) in [
         ("POST", "/init", "[]"),
@@ -105,9 +105,9 @@ async fn with_a_secret_peers_and_management_must_know_it_and_clients_need_not() 
         ("GET", "/v1/backup", ""),
     ] {
         let bare = cluster.http.with_secret(None);
-        bare.call(method, cluster.addr(1), path, &[], body).await.error(401, "unauthorized");
+        bare.call(method, cluster.addr(1), path, &[], body).await.error(401, "invalid_cluster_secret");
         let guess = cluster.http.with_secret(Some("wrong-horse-battery-staple"));
-        guess.call(method, cluster.addr(1), path, &[], body).await.error(401, "unauthorized");
+        guess.call(method, cluster.addr(1), path, &[], body).await.error(401, "invalid_cluster_secret");
     }
     assert_eq!(essence(&cluster.settle().await), essence(&before));
 

@@ -80,7 +80,10 @@ async fn client_port_is_rejected_as_a_peer_address() {
         rejected("/add-learner", json!([2, two.etcd]), use_two("etcd")).await;
         rejected("/v1/members", json!({ "addr": two.client }), use_two("client")).await;
         cluster.http.post(&one.client, "/add-learner", &json!([2, two.peer])).await.ok();
-        rejected("/v1/members/2/move", json!({ "addr": two.client }), use_two("client")).await;
+        let update = json!({ "addr": two.client }).to_string();
+        let response = cluster.http.call("PATCH", &one.client, "/v1/members/2", &[], update).await;
+        let (message, _) = response.error(409, "wrong_port");
+        assert!(message.contains(&use_two("client")), "{message}");
 
         Ports::start(&mut cluster, 3, Some(&one.client)).await;
         let expected = advice("client", "peer", &one.peer);

@@ -68,8 +68,8 @@ async fn wait_until_admitted(cluster: &TestCluster, id: NodeId) {
 async fn wiped_member_rejects_local_reads_and_watches_until_it_has_caught_up() {
     let builder = Builder::new().options(|options| {
         options.grpc_addr = Some("127.0.0.1:0".to_owned());
-        options.log_entries_to_keep = Some(0);
-        options.log_bytes_to_keep = Some(ByteSize(0));
+        options.raft_log_entries_to_keep = Some(0);
+        options.raft_log_bytes_to_keep = Some(ByteSize(0));
         // Sending the snapshot below takes minutes at this rate.
         options.snapshot_rate_bytes_per_second = Some(ByteSize(64 << 10));
     });

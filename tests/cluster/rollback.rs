@@ -179,7 +179,7 @@ async fn node_whose_committed_log_contradicts_the_leader_serves_nothing_and_keep
         assert!(matches!(read.status, 503 | 504), "{}", read.text());
         let status = eventually("node 1 finds the contradiction", async || {
             let status = cluster.status(1).await;
-            if status.damage.is_some() { Ok(status) } else { Err(format!("{status:?}")) }
+            if status.corruption.is_some() { Ok(status) } else { Err(format!("{status:?}")) }
         })
         .await;
         assert!(!status.ready && status.cannot_vote.is_some(), "{status:?}");

@@ -67,7 +67,7 @@ async fn without_a_secret_such_a_listener_hears_nothing_that_counts_at_any_membe
     for (shown, id) in shown.into_iter().flat_map(|shown| [(shown, leader), (shown, away)]) {
         let headers = [("authorization", shown), ("x-kvorum-from", &from)];
         let answer = cluster.http.call("POST", cluster.addr(id), "/peer-status", &headers, "{}").await;
-        answer.error(401, "unauthorized");
+        answer.error(401, "invalid_cluster_secret");
     }
 }
 

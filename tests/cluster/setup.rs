@@ -61,7 +61,7 @@ async fn the_folders_start_a_cluster_that_is_closed_from_its_first_moment_and_ta
         (format!("get k --endpoints http://127.0.0.1:{peer}"), to_client),
         (format!("member add 9 127.0.0.3:{http}"), to_peer("client")),
         (format!("member add 9 127.0.0.3:{grpc}"), to_peer("etcd")),
-        (format!("member move 3 127.0.0.3:{http}"), to_peer("client")),
+        (format!("member update 3 127.0.0.3:{http}"), to_peer("client")),
     ] {
         let (succeeds, told) = run(&format!("kvorum {command}")).await;
         assert!(!succeeds && told.contains(&advice), "{command}: {told}");

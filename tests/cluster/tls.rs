@@ -186,7 +186,7 @@ async fn three_nodes_replicate_with_tls_everywhere_and_survive_restarts() {
     cluster.put(1, "a", "1").await.ok();
     for id in cluster.ids() {
         assert_eq!(cluster.get(id, "a", "linearizable").await.as_deref(), Some("1"));
-        assert_eq!(cluster.status(id).await.certificate_days, Some(29));
+        assert_eq!(cluster.status(id).await.cert_expires_in_days, Some(29));
         // Neither clients nor strangers get through without it.
         let plain = Http::new().get(cluster.addr(id), "/health").await;
         assert!(plain.status == 400 && plain.text().contains("https://"), "{}", plain.text());
@@ -347,7 +347,7 @@ async fn every_port_refuses_a_revoked_certificate_and_a_broken_list_is_told_and_
 
     fs::write(certificates.path("revoked.pem"), "no list").unwrap();
     let refused = ["clients", "peers"];
-    let refused = refused.map(|party| format!("kvorum_tls_files_refused_total{{party=\"{party}\"}} 1"));
+    let refused = refused.map(|party| format!("kvorum_tls_reload_failures_total{{listener=\"{party}\"}} 1"));
     let figures = eventually("the broken list is noticed", async || {
         let headers = [("accept", "text/plain")];
         let figures = cluster.http.call("GET", cluster.addr(1), "/metrics", &headers, "").await.ok().text();
@@ -355,7 +355,8 @@ async fn every_port_refuses_a_revoked_certificate_and_a_broken_list_is_told_and_
         if is_told { Ok(figures) } else { Err(figures) }
     })
     .await;
-    for name in ["certificate_expiry_seconds{party=\"peers\"", "connections_refused_total{cause=\"revoked\""]
+    for name in
+        ["certificate_expiry_seconds{listener=\"peers\"", "handshake_failures_total{reason=\"revoked\""]
     {
         assert!(figures.contains(&format!("\nkvorum_tls_{name}")), "{name}: {figures}");
     }
@@ -391,7 +392,7 @@ async fn nodes_that_make_their_own_certificates_serve_https_and_form_a_cluster()
     cluster.put(1, "a", "1").await.ok();
     for id in cluster.ids() {
         assert_eq!(cluster.get(id, "a", "linearizable").await.as_deref(), Some("1"));
-        assert_eq!(cluster.status(id).await.certificate_days, Some(364));
+        assert_eq!(cluster.status(id).await.cert_expires_in_days, Some(364));
         assert_eq!(Http::new().get(cluster.addr(id), "/health").await.status, 400, "plain text is refused");
     }
 }
@@ -450,7 +451,7 @@ async fn end_certificates(certificates: &Certificates, cluster: &TestCluster, id
     eventually("the certificates have ended", async || {
         let mut days = Vec::new();
         for id in ids {
-            days.push(cluster.status(*id).await.certificate_days);
+            days.push(cluster.status(*id).await.cert_expires_in_days);
         }
         // A node takes none that has ended before it looks.
         if written.is_none_or(|then| then.elapsed().as_secs() > 7) {

@@ -368,7 +368,7 @@ async fn the_load_generator_measures_each_kind_of_call_and_leaves_no_lock_held()
     let (cli, endpoints) = (crate::cli::Cli::of(&turns.cluster), turns.addrs.join(","));
     let calls = |kind| {
         let sizes = ["--clients", "3", "--watchers", "4", "--keys", "10", "--duration", "2", "-o", "json"];
-        [&["bench", "calls", kind, "--endpoints", &endpoints][..], &sizes].concat()
+        [&["bench", "requests", kind, "--endpoints", &endpoints][..], &sizes].concat()
     };
     assert_eq!(cli.code(&calls("page")).await, Some(1), "there are no keys yet");
     cli.ok(&["bench", "--workload", "load", "--keys", "10", "--clients", "2"]).await;

@@ -31,7 +31,7 @@ async fn a_prefix_comes_back_as_it_was_and_takes_no_write_back_that_it_has_not_s
     cluster.http.post(cluster.addr(1), "/v1/batch", &json!({ "operations": puts })).await.ok();
     let good = cluster.settle().await.revision;
     let time_ms = eventually("a node has noted the time", async || {
-        let path = format!("/v1/moments?revision={good}");
+        let path = format!("/v1/revision?revision={good}");
         let noted = cluster.http.get(cluster.addr(1), &path).await.ok().json();
         noted["time_ms"].as_u64().ok_or_else(|| noted.to_string())
     })

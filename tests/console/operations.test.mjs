@@ -12,7 +12,7 @@ import * as sample from './sample.mjs';
 
 const archive = join(WORK, 'operations archive');
 const cluster = await Cluster.start('operations', {
-  flags: ['--console', 'full', '--backup-to', archive, '--backup-interval-seconds', '1'],
+  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1'],
 });
 await sample.fill(cluster);
 
@@ -36,7 +36,7 @@ test('locks name who holds them and who waits, and a revoked lease frees them', 
 
 test('the command that the console shows restores the moment that was picked', () => visit(cluster, '#/backups', async (page) => {
   await until('the archive has a time in which nothing was written', async () => {
-    const { windows, last_moment_ms: last } = (await cluster.must('GET', '/v1/backup/status')).data;
+    const { windows, latest_restorable_ms: last } = (await cluster.must('GET', '/v1/backup/status')).data;
     return windows.length > 0 && last > windows.at(-1).to.time_ms + 2_000;
   });
   await page.emulateTimezone('Asia/Kolkata');
@@ -80,13 +80,13 @@ test('load tells how many calls went to which keys, through whichever node', asy
   });
 });
 
-test('a leader without backup_to is named on both screens, at that node and at the others', async () => {
+test('a leader without archive_url is named on both screens, at that node and at the others', async () => {
   await cluster.kill(3);
   await cluster.restart(3, ['--console', 'full']);
   await until('node 3 leads', async () => (await cluster.call('POST', '/v1/leader/transfer', { to: 3 })).data?.leader_id === 3);
   const findings = [
-    'Continuous backup has stopped: node 3 is the leader and has no backup_to',
-    `backup_to differs between nodes: ${archive} on nodes 1, 2; unset on node 3`,
+    'Continuous backup has stopped: node 3 is the leader and has no archive_url',
+    `archive_url differs between nodes: ${archive} on nodes 1, 2; unset on node 3`,
   ];
   for (const node of [1, 3]) {
     await visit(cluster, '', async (page) => {

@@ -26,7 +26,7 @@ process.env.HOME = join(WORK, 'home');
 const trusted = join(process.env.HOME, '.pki/nssdb');
 mkdirSync(trusted, { recursive: true });
 
-const steps = async () => (await cluster.must('GET', '/v1/timeline')).data.steps;
+const steps = async () => (await cluster.must('GET', '/v1/metrics/history')).data.steps;
 const step = (what, nodes, since = 0) => until(what, async () =>
   (await steps()).find((one) => one.time_ms > since && `${one.nodes}` === nodes));
 
@@ -74,7 +74,7 @@ test('the page outlives its node, which gets its last hour back from the others'
   await page.reload();
   await logIn(page, ...sample.LOGIN);
   await sees(page, 'The cluster is healthy', 'No figures from node 1');
-  const own = await page.evaluate(async () => (await (await import('/console/api.js')).get('/v1/timeline', { at: location.origin })).data.steps);
+  const own = await page.evaluate(async () => (await (await import('/console/api.js')).get('/v1/metrics/history', { at: location.origin })).data.steps);
   assert.ok(own.some(({ time_ms: ms, nodes }) => ms < killed && nodes.includes(1)), 'node 1 has its own past');
   assert.match(await textOf(page, '.chart .scale'), /^[\d.]+\n[\d.]+\n0$/);
   assert.match(await textOf(page, '.chart .axis'), /^\d\d:\d\d/);
@@ -98,7 +98,7 @@ test('without a majority a user logs in, and every screen shows what the node ha
     }
     assert.deepEqual(await faults(page), []);
     for (const [place, words] of Object.entries({ history: 'sessions/last-cleanup', live: 'See what changed in the last hour',
-      backups: 'learn whether other nodes have backup_to', load: 'config/checkout/', cluster: 'Node 1 was not ready · No figures from nodes 2, 3' })) {
+      backups: 'learn whether other nodes have archive_url', load: 'config/checkout/', cluster: 'Node 1 was not ready · No figures from nodes 2, 3' })) {
       await go(page, `#/${place}`);
       await sees(page, words);
     }

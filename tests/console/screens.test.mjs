@@ -12,7 +12,7 @@ import { LOGIN, SCREENS, WORDS, administer, fill } from './sample.mjs';
 
 const archive = join(WORK, 'screens-archive');
 const cluster = await Cluster.start('screens', {
-  flags: ['--console', 'full', '--backup-to', archive, '--backup-interval-seconds', '1', '--bcrypt-cost', '4'],
+  flags: ['--console', 'full', '--archive-url', archive, '--archive-interval-seconds', '1', '--bcrypt-cost', '4'],
 });
 await fill(cluster);
 await administer(cluster);
@@ -138,11 +138,11 @@ test('every text that a script names is there in both languages', () => visit(cl
 const TROUBLES = [
   [{ alarms: [{ alarm: 'NOSPACE', member_id: 2 }] }, {}, 'Node 2 is out of space.', 'kvorum compact REVISION'],
   [{ alarms: [{ alarm: 'CORRUPT', member_id: 2 }] }, {}, 'The CORRUPT alarm of node 2', 'kvorum status'],
-  [{ damage: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
+  [{ corruption: 'a block is broken' }, {}, 'Node 2 reports: a block is broken', 'kvorum status'],
   [{ ready: false, not_ready_reason: 'it is starting' }, {}, 'Node 2 reports: it is starting', 'kvorum status'],
-  [{ certificate_days: 1 }, {}, 'The certificate of node 2 has 1 day left.', 'kvorum cert --node kv2=127.0.0.1'],
+  [{ cert_expires_in_days: 1 }, {}, 'The certificate of node 2 has 1 day left.', 'kvorum cert --node kv2=127.0.0.1'],
   [{ disk_free_bytes: 3 * 2 ** 30, disk_reserve_bytes: 2 * 2 ** 30 }, {}, 'Node 2 has 3 GiB of disk space left. Below 2 GiB', 'kvorum del'],
-  [{ open: [{ way: 'w', message: 'all may', command: 'kvorum auth enable' }] }, {}, 'Node 2 is open: all may', 'kvorum auth enable'],
+  [{ security_warnings: [{ code: 'w', message: 'all may', command: 'kvorum auth enable' }] }, {}, 'Node 2 is open: all may', 'kvorum auth enable'],
   [{}, { lag: 50_000 }, 'Node 2 is 50,000 entries behind.', 'kvorum member list'],
 ];
 

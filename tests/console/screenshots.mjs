@@ -16,7 +16,7 @@ function past() {
   const wave = (least, most, turn) => minutes.map((at) => Math.round(least + (most - least) * (0.5 + 0.5 * Math.sin((at + turn) / 7)) * (0.8 + 0.2 * Math.sin(at * 9))));
   const burst = (from, to, many) => minutes.map((at) => (at >= from && at < to ? many + 13 * (at % 5) : 0));
   const told = {
-    '/v1/timeline': (data) => ({ ...data, steps: Array.from({ length: 360 }, (_, at) => {
+    '/v1/metrics/history': (data) => ({ ...data, steps: Array.from({ length: 360 }, (_, at) => {
       const busy = (0.6 + 0.3 * Math.sin(at / 41) + 0.06 * Math.sin(at / 3.1) + 0.04 * Math.sin(at * 7)) * (at === 212 ? 0.4 : 1);
       const nodes = at >= 212 && at < 231 ? [1, 3] : [1, 2, 3];
       return { time_ms: (Math.floor(data.now_ms / 1e4) - 359 + at) * 1e4, nodes, ready: nodes, reads: 7_400 * busy, writes: 1_650 * busy,
@@ -36,9 +36,9 @@ function past() {
       { prefix: 'locks/nightly-report/', reads: burst(0, 3, 9), writes: burst(0, 3, 4) },
     ] }),
     '/v1/backup/status': (data) => {
-      const from = { revision: 5, time_ms: data.last_moment_ms - 14 * 86_400_000 };
+      const from = { revision: 5, time_ms: data.latest_restorable_ms - 14 * 86_400_000 };
       return { ...data, target: 's3://backups/shop', windows: [{ from, to: data.windows.at(-1).to }],
-        last_check: { node_id: 2, ended_ms: Date.now() - 9 * 3_600_000, restored: from, keys: 48_210, bytes: 9_437_184, failure: null } };
+        last_test_restore: { node_id: 2, finished_ms: Date.now() - 9 * 3_600_000, restored: from, keys: 48_210, bytes: 9_437_184, error: null } };
     },
   };
   window.fetch = async (url, given) => {
@@ -48,7 +48,7 @@ function past() {
   };
 }
 
-const cluster = await Cluster.start('pictures', { flags: ['--backup-to', join(WORK, 'archive'), '--backup-interval-seconds', '1', '--console', 'full'] });
+const cluster = await Cluster.start('pictures', { flags: ['--archive-url', join(WORK, 'archive'), '--archive-interval-seconds', '1', '--console', 'full'] });
 await fill(cluster, 1_100);
 await administer(cluster);
 const [name, password] = LOGIN;

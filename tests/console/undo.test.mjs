@@ -91,7 +91,7 @@ test('a change of the lease alone is undone, unless the old lease has ended', as
   await write(1);
   await cluster.must('DELETE', `/v1/leases/${ends}`);
   await visit(cluster, `#/history?prefix=moved/&from=${from}&unleased`, async (page) => {
-    await sees(page, /kvorum undo moved\/ --since \d+ --until \d+ --ended-leases/);
+    await sees(page, /kvorum undo moved\/ --since \d+ --until \d+ --include-expired/);
     await allowWriting(page);
     await press(page, 'Undo 2 changes');
     await press(page, 'Undo');
@@ -121,7 +121,7 @@ test('keys whose lease has ended do not crowd out other deletions', async () => 
 test('a time names its revision, and one before the history is compared but not undone', async () => {
   await cluster.put('timed', 'old');
   const from = await revision();
-  const noted = await until('the node has noted it', async () => (await cluster.must('GET', `/v1/moments?revision=${from}`)).data.time_ms);
+  const noted = await until('the node has noted it', async () => (await cluster.must('GET', `/v1/revision?revision=${from}`)).data.time_ms);
   await cluster.put('timed', 'new');
   await visit(cluster, `#/history?prefix=timed&from=${new Date(noted).toISOString()}`, async (page) => {
     await allowWriting(page);

@@ -123,7 +123,7 @@ test('a user is told what is there for them, and never that there is nothing', a
     await cluster.must('POST', `/v3/auth/${path}`, body, root);
   }
   await cluster.must('DELETE', '/v1/kv/sessions/last-cleanup', undefined, root);
-  const { data: seen } = await cluster.must('GET', '/v1/auth/rules', undefined, await tokenOf('bob', 'b'));
+  const { data: seen } = await cluster.must('GET', '/v1/auth/policy', undefined, await tokenOf('bob', 'b'));
   assert.deepEqual([seen.all, seen.users, Object.keys(seen.roles)], [false, { bob: ['late'] }, ['late']]);
   await visit(cluster, '#/load', async (page) => {
     await logIn(page, 'bob', 'b');

@@ -55,7 +55,7 @@ write_on() {
 
 # take_over FROM TO FILE [OPTION...]: begins a migration, which waits for the new cluster.
 take_over() {
-    apart "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --hand-over "${@:4}"
+    apart "$BINARY" migrate --from "$1" --to "127.0.0.1:$2" --save "$3" --cutover "${@:4}"
     until_true 'the copy is saved' test -s "$3" || fail 'there is no copy'
 }
 

@@ -32,14 +32,14 @@ tests:
         values: '0+2000x60'
       - series: 'kvorum_writes_failed_total{job="kvorum", instance="n1", code="unavailable"}'
         values: '0x60'
-      - series: 'kvorum_log_sync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.005"}'
+      - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.005"}'
         values: '0+3000x60'
-      - series: 'kvorum_log_sync_duration_seconds_bucket{job="kvorum", instance="n1", le="+Inf"}'
+      - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="+Inf"}'
         values: '0+3000x60'
     alert_rule_test:
       - { eval_time: 25m, alertname: KvorumUnavailable }
-      - { eval_time: 25m, alertname: KvorumWritesRefused }
-      - { eval_time: 25m, alertname: KvorumWritesFail }
+      - { eval_time: 25m, alertname: KvorumWritesRejected }
+      - { eval_time: 25m, alertname: KvorumWritesFailing }
       - { eval_time: 25m, alertname: KvorumNodeDown }
       - { eval_time: 25m, alertname: KvorumNodeNotReady }
       - { eval_time: 25m, alertname: KvorumRestarts }
@@ -49,24 +49,24 @@ tests:
   - name: data is damaged, and sent anew where that is possible
     interval: 30s
     input_series:
-      - series: 'kvorum_data_damaged{job="kvorum", instance="n1"}'
+      - series: 'kvorum_storage_corrupt{job="kvorum", instance="n1"}'
         values: '0x30'
-      - series: 'kvorum_data_differs{job="kvorum", instance="n1"}'
+      - series: 'kvorum_hash_mismatch{job="kvorum", instance="n1"}'
         values: '0x30'
       # Until it starts again.
-      - series: 'kvorum_data_damaged{job="kvorum", instance="n2"}'
+      - series: 'kvorum_storage_corrupt{job="kvorum", instance="n2"}'
         values: '0 1 1 0x28'
-      - series: 'kvorum_data_rebuilt_timestamp_seconds{job="kvorum", instance="n2"}'
+      - series: 'kvorum_last_repair_timestamp_seconds{job="kvorum", instance="n2"}'
         values: '0 0 0 60x28'
-      - series: 'kvorum_data_damaged{job="kvorum", instance="n3"}'
+      - series: 'kvorum_storage_corrupt{job="kvorum", instance="n3"}'
         values: '0 1x30'
-      - series: 'kvorum_data_rebuilt_timestamp_seconds{job="kvorum", instance="n3"}'
+      - series: 'kvorum_last_repair_timestamp_seconds{job="kvorum", instance="n3"}'
         values: '0x30'
     alert_rule_test:
-      - { eval_time: 2m, alertname: KvorumDataDamaged }
-      - { eval_time: 1m, alertname: KvorumDataRebuilt }
+      - { eval_time: 2m, alertname: KvorumDataCorrupt }
+      - { eval_time: 1m, alertname: KvorumDataRepaired }
       - eval_time: 10m
-        alertname: KvorumDataDamaged
+        alertname: KvorumDataCorrupt
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum, instance: n3 }
             exp_annotations:
@@ -75,9 +75,9 @@ tests:
                 A node's data is damaged and can't be repaired automatically, or members hold different
                 data and no majority says which is right. `kvorum status` names the node and the
                 obstacle.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatadamaged
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatacorrupt
       - eval_time: 10m
-        alertname: KvorumDataRebuilt
+        alertname: KvorumDataRepaired
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n2 }
             exp_annotations:
@@ -85,7 +85,7 @@ tests:
               description: >-
                 It found the damage itself and has been repaired. The next time may be worse: check the
                 disk and the memory of that machine.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarebuilt
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdatarepaired
 
   - name: one of three nodes is lost, and the cluster serves
     interval: 30s
@@ -147,9 +147,9 @@ tests:
       - { series: 'kvorum_raft_is_voter{job="kvorum-c", instance="n1"}', values: '1x20' }
       - { series: 'kvorum_raft_voters{job="kvorum-c", instance="n1"}', values: '1x20' }
     alert_rule_test:
-      - { eval_time: 4m, alertname: KvorumNoFailureToSpare }
+      - { eval_time: 4m, alertname: KvorumQuorumAtRisk }
       - eval_time: 6m
-        alertname: KvorumNoFailureToSpare
+        alertname: KvorumQuorumAtRisk
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum-a }
             exp_annotations:
@@ -157,7 +157,7 @@ tests:
               description: >-
                 Only 2 voters are ready, which is just a majority. `kvorum status` names the others:
                 start or replace them, and restart nothing else until then.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumnofailuretospare
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumquorumatrisk
 
   - name: the majority is lost, and the node that is left knows it
     interval: 30s
@@ -220,7 +220,7 @@ tests:
         values: '0+300x30'
     alert_rule_test:
       - eval_time: 3m
-        alertname: KvorumWritesRefused
+        alertname: KvorumWritesRejected
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
@@ -228,9 +228,9 @@ tests:
               description: >-
                 An alarm is raised: NOSPACE refuses writes that add data, and CORRUPT refuses all reads
                 and writes. `kvorum status` names the alarm and the member.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrefused
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesrejected
       - eval_time: 12m
-        alertname: KvorumWritesFail
+        alertname: KvorumWritesFailing
         exp_alerts:
           - exp_labels: { severity: critical, job: kvorum }
             exp_annotations:
@@ -238,7 +238,7 @@ tests:
               description: >-
                 The writes were valid, but the cluster did not carry them out or does not know whether
                 it did. `sum by (code) (rate(kvorum_writes_failed_total[5m]))` says why.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfail
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumwritesfailing
 
   - name: a node starts again and again, and leaders change
     interval: 1m
@@ -272,11 +272,11 @@ tests:
   - name: disk, network and so writes are slow
     interval: 30s
     input_series:
-      - series: 'kvorum_log_sync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.1"}'
+      - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.1"}'
         values: '0+98x60'
-      - series: 'kvorum_log_sync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.25"}'
+      - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="0.25"}'
         values: '0+100x60'
-      - series: 'kvorum_log_sync_duration_seconds_bucket{job="kvorum", instance="n1", le="+Inf"}'
+      - series: 'kvorum_raft_log_fsync_duration_seconds_bucket{job="kvorum", instance="n1", le="+Inf"}'
         values: '0+100x60'
       - series: 'kvorum_write_duration_seconds_bucket{job="kvorum", instance="n1", le="0.5"}'
         values: '0+98x60'
@@ -341,11 +341,11 @@ tests:
         values: '4000000000x24'
       - series: 'kvorum_disk_reserve_bytes{job="kvorum", instance="n3"}'
         values: '2147483648x24'
-      - series: 'kvorum_connections_refused_total{job="kvorum", instance="n1"}'
+      - series: 'kvorum_connections_rejected_total{job="kvorum", instance="n1"}'
         values: '0x24'
     alert_rule_test:
       - eval_time: 2h
-        alertname: KvorumDiskFills
+        alertname: KvorumDiskFillingUp
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 }
             exp_annotations:
@@ -354,7 +354,7 @@ tests:
                 At this rate it reaches its reserve within a day, and the cluster then refuses writes
                 that add data. Compact old revisions, keep less history (auto_compaction_retention),
                 delete keys, or enlarge the disk. All nodes hold the same data.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfills
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdiskfillingup
       - { eval_time: 1m, alertname: KvorumDiskNearlyFull }
       - eval_time: 3m
         alertname: KvorumDiskNearlyFull
@@ -366,16 +366,16 @@ tests:
                 Less than twice its reserve is free. Once only the reserve is left, the cluster refuses
                 writes that add data. Delete and compact, or enlarge the disk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumdisknearlyfull
-      - { eval_time: 2h, alertname: KvorumConnectionsRefused }
+      - { eval_time: 2h, alertname: KvorumConnectionsRejected }
 
   - name: clients take all connections
     interval: 30s
     input_series:
-      - series: 'kvorum_connections_refused_total{job="kvorum", instance="n1"}'
+      - series: 'kvorum_connections_rejected_total{job="kvorum", instance="n1"}'
         values: '0 0+10x30'
     alert_rule_test:
       - eval_time: 12m
-        alertname: KvorumConnectionsRefused
+        alertname: KvorumConnectionsRejected
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum, instance: n1 }
             exp_annotations:
@@ -383,49 +383,49 @@ tests:
               description: >-
                 Clients have used up the connections that the limit on open files allows. Raise
                 `ulimit -n`, or find the clients that open connections and do not use them.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrefused
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconnectionsrejected
 
   - name: one certificate of a node ends and the others last
     interval: 5m
     input_series:
-      - series: 'kvorum_tls_certificate_expiry_seconds{job="kvorum", instance="n1", party="clients", owner="node"}'
+      - series: 'kvorum_tls_certificate_expiry_seconds{job="kvorum", instance="n1", listener="clients", kind="node"}'
         values: '1212900-300x30'
-      - series: 'kvorum_tls_certificate_expiry_seconds{job="kvorum", instance="n1", party="clients", owner="authority"}'
+      - series: 'kvorum_tls_certificate_expiry_seconds{job="kvorum", instance="n1", listener="clients", kind="ca"}'
         values: '9000000-300x30'
     alert_rule_test:
-      - { eval_time: 1h, alertname: KvorumCertificateEnds }
+      - { eval_time: 1h, alertname: KvorumCertificateExpiring }
       - eval_time: 2h
-        alertname: KvorumCertificateEnds
+        alertname: KvorumCertificateExpiring
         exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum, instance: n1, party: clients, owner: node }
+          - exp_labels: { severity: warning, job: kvorum, instance: n1, listener: clients, kind: node }
             exp_annotations:
               summary: A certificate on node n1 of kvorum expires soon.
               description: >-
                 The node certificate for clients expires in 13d 22h 55m 0s, and nobody connects to the
                 node after that. Replace the file: the node picks it up without a restart.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateends
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumcertificateexpiring
 
   - name: a node refuses writes for want of time, and another one by a limit
     interval: 30s
     input_series:
-      - series: 'kvorum_calls_refused_total{job="kvorum", instance="n1", calls="writes", reason="time"}'
+      - series: 'kvorum_requests_rejected_total{job="kvorum", instance="n1", class="writes", reason="deadline"}'
         values: '0+60x40'
-      - series: 'kvorum_calls_refused_total{job="kvorum", instance="n2", calls="writes", reason="rate"}'
+      - series: 'kvorum_requests_rejected_total{job="kvorum", instance="n2", class="writes", reason="rate"}'
         values: '0+60x40'
-      - series: 'kvorum_calls_refused_total{job="kvorum", instance="n2", calls="reads", reason="share"}'
+      - series: 'kvorum_requests_rejected_total{job="kvorum", instance="n2", class="reads", reason="fair_share"}'
         values: '0x40'
     alert_rule_test:
       - { eval_time: 9m, alertname: KvorumOverloaded }
       - eval_time: 15m
         alertname: KvorumOverloaded
         exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum, instance: n1, calls: writes, reason: time }
+          - exp_labels: { severity: warning, job: kvorum, instance: n1, class: writes, reason: deadline }
             exp_annotations:
               summary: Node n1 of kvorum is overloaded and refuses writes.
               description: >-
-                Some calls are refused so that others are served; the reason is time. With "share", one
-                caller asks for most, and the refusals name it; with "time", writes arrive faster than
-                they are answered; with "places", there are very many callers. The manual lists all of
+                Some calls are refused so that others are served; the reason is deadline. With "fair_share", one
+                caller asks for most, and the refusals name it; with "deadline", writes arrive faster than
+                they are answered; with "concurrency", there are very many callers. The manual lists all of
                 them under "Overload".
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumoverloaded
 
@@ -453,12 +453,12 @@ tests:
                 `kvorum backup status` says why, and what to do.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackuplate
 
-  - name: a node joins without backup_to and later leads, while a rolling change of the quota passes
+  - name: a node joins without archive_url and later leads, while a rolling change of the quota passes
     interval: 1m
     input_series:
-      - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="backup_to", values="/b on nodes 1, 2; unset on node 4"}'
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="archive_url", values="/b on nodes 1, 2; unset on node 4"}'
         values: '1x30'
-      - series: 'kvorum_config_mismatch{job="kvorum", instance="n4", setting="backup_to", values="/b on nodes 1, 2; unset on node 4"}'
+      - series: 'kvorum_config_mismatch{job="kvorum", instance="n4", setting="archive_url", values="/b on nodes 1, 2; unset on node 4"}'
         values: '1x30'
       - series: 'kvorum_config_mismatch{job="kvorum", instance="n1", setting="quota_bytes", values="0 on nodes 1, 2; 1GiB on node 4"}'
         values: '_x8 1x5 stale'
@@ -471,11 +471,11 @@ tests:
       - eval_time: 12m
         alertname: KvorumConfigMismatch
         exp_alerts:
-          - exp_labels: { severity: warning, job: kvorum, setting: backup_to, values: '/b on nodes 1, 2; unset on node 4' }
+          - exp_labels: { severity: warning, job: kvorum, setting: archive_url, values: '/b on nodes 1, 2; unset on node 4' }
             exp_annotations:
-              summary: The nodes of kvorum differ in backup_to.
+              summary: The nodes of kvorum differ in archive_url.
               description: >-
-                backup_to is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
+                archive_url is /b on nodes 1, 2; unset on node 4. Set the same value on all nodes, and
                 restart the changed nodes one at a time. `kvorum status` says what is at risk.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumconfigmismatch
       - { eval_time: 17m, alertname: KvorumBackupStopped }
@@ -486,23 +486,23 @@ tests:
             exp_annotations:
               summary: Continuous backup of kvorum has stopped.
               description: >-
-                The leader has no backup_to or cannot write to the archive, so new writes are not backed
+                The leader has no archive_url or cannot write to the archive, so new writes are not backed
                 up. `kvorum backup status` names the node and the cause.
               runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupstopped
 
   - name: a copy of a data folder archives beside its cluster, and all is well elsewhere
     interval: 1m
     input_series:
-      - series: 'kvorum_backup_fault{job="kvorum", instance="n1"}'
+      - series: 'kvorum_backup_needs_attention{job="kvorum", instance="n1"}'
         values: '0 1x30'
-      - series: 'kvorum_backup_fault{job="kvorum", instance="n2"}'
+      - series: 'kvorum_backup_needs_attention{job="kvorum", instance="n2"}'
         values: '0x31'
-      - series: 'kvorum_backup_fault{job="kvorum-orders", instance="n1"}'
+      - series: 'kvorum_backup_needs_attention{job="kvorum-orders", instance="n1"}'
         values: '0x31'
     alert_rule_test:
-      - { eval_time: 3m, alertname: KvorumBackupFault }
+      - { eval_time: 3m, alertname: KvorumBackupNeedsAttention }
       - eval_time: 20m
-        alertname: KvorumBackupFault
+        alertname: KvorumBackupNeedsAttention
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum }
             exp_annotations:
@@ -510,25 +510,25 @@ tests:
               description: >-
                 The target doesn't work as it should, or another cluster with the same id archives
                 there. This won't clear by itself. `kvorum backup status` says what to do.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupfault
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupneedsattention
 
   - name: a test restore has failed, there are none any more, and all is well
     interval: 5m
     input_series:
-      - series: 'kvorum_backup_last_check_failed{job="kvorum-damaged", instance="n1"}'
+      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-damaged", instance="n1"}'
         values: '0 1x619'
-      - series: 'kvorum_backup_last_check_failed{job="kvorum-damaged", instance="n2"}'
+      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum-damaged", instance="n2"}'
         values: '0x620'
-      - series: 'kvorum_backup_last_check_timestamp_seconds{job="kvorum-idle", instance="n1"}'
+      - series: 'kvorum_backup_last_test_restore_timestamp_seconds{job="kvorum-idle", instance="n1"}'
         values: '3600x620'
-      - series: 'kvorum_backup_last_check_failed{job="kvorum", instance="n1"}'
+      - series: 'kvorum_backup_last_test_restore_failed{job="kvorum", instance="n1"}'
         values: '0x620'
-      - series: 'kvorum_backup_last_check_timestamp_seconds{job="kvorum", instance="n1"}'
+      - series: 'kvorum_backup_last_test_restore_timestamp_seconds{job="kvorum", instance="n1"}'
         values: '0+300x620'
     alert_rule_test:
-      - { eval_time: 30m, alertname: KvorumBackupUnproven }
+      - { eval_time: 30m, alertname: KvorumBackupUnverified }
       - eval_time: 3h
-        alertname: KvorumBackupUnproven
+        alertname: KvorumBackupUnverified
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum-damaged }
             exp_annotations: &damaged
@@ -537,9 +537,9 @@ tests:
                 The last test restore failed, or there has been none for two days, so the archive may be
                 useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
                 until it is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified
       - eval_time: 51h
-        alertname: KvorumBackupUnproven
+        alertname: KvorumBackupUnverified
         exp_alerts:
           - exp_labels: { severity: warning, job: kvorum-damaged }
             exp_annotations: *damaged
@@ -550,4 +550,4 @@ tests:
                 The last test restore failed, or there has been none for two days, so the archive may be
                 useless. `kvorum backup status` says which. Take backups with `kvorum backup create`
                 until it is fixed.
-              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunproven
+              runbook_url: file:///usr/share/doc/kvorum/manual/how-to/monitoring.md#kvorumbackupunverified

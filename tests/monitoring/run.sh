@@ -100,7 +100,7 @@ start_nodes() {
     for ((node = 0; node < NODES; node++)); do
         require_free_port $((BASE_PORT + node))
         require_free_port $((BASE_PORT + 10 + node))
-        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --extensive-metrics --backup-to "$ETCD_WORK/archive"
+        serve_kvorum nodes "$BINARY" "$BASE_PORT" "$node" --extensive-metrics --archive-url "$ETCD_WORK/archive"
     done
     require_free_port "${PROMETHEUS##*:}"
     form_kvorum nodes "$BASE_PORT" "$NODES" || return

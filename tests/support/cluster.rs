@@ -66,7 +66,7 @@ impl Builder {
     pub(crate) fn short_log(self) -> Self {
         self.options(|options| {
             options.snapshot_log_entries = Some(100);
-            options.log_entries_to_keep = Some(20);
+            options.raft_log_entries_to_keep = Some(20);
         })
     }
 

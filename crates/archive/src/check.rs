@@ -25,9 +25,9 @@ pub struct Check {
     /// The node that makes it.
     pub node_id: u64,
     /// When it began, in milliseconds of Unix time.
-    pub begun_ms: u64,
+    pub started_ms: u64,
     /// When it ended, in milliseconds of Unix time; `None` while it is under way.
-    pub ended_ms: Option<u64>,
+    pub finished_ms: Option<u64>,
     /// The base that it was made of.
     pub base: Option<Position>,
     /// The position that was restored.
@@ -37,7 +37,7 @@ pub struct Check {
     /// The bytes that were read for it.
     pub bytes: u64,
     /// Why it failed; `None` if it did not.
-    pub failure: Option<String>,
+    pub error: Option<String>,
 }
 
 /// The name of a check in an archive, for the one who has claimed it.
@@ -77,9 +77,10 @@ impl Archive {
         let mut id = CheckId { day, attempt: 1 };
         if let Some((last, _)) = last {
             let stands = |check: Check| {
-                let is_done = check.ended_ms.is_some() && check.failure.is_none();
+                let is_done = check.finished_ms.is_some() && check.error.is_none();
                 is_done
-                    || claim.begun_ms.saturating_sub(check.ended_ms.unwrap_or(check.begun_ms)) < PATIENCE_MS
+                    || claim.started_ms.saturating_sub(check.finished_ms.unwrap_or(check.started_ms))
+                        < PATIENCE_MS
             };
             if self.read_check(last).await?.is_some_and(stands) || last.attempt >= MOST_ATTEMPTS {
                 return Ok(None);
@@ -111,7 +112,10 @@ impl Archive {
         let now_ms = u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         for (id, _) in self.checks().await?.into_iter().rev() {
             let Some(check) = self.read_check(id).await? else { continue };
-            if check.ended_ms.is_some_and(|ended_ms| ended_ms <= now_ms.saturating_add(CLOCK_DIFFERENCE_MS)) {
+            if check
+                .finished_ms
+                .is_some_and(|finished_ms| finished_ms <= now_ms.saturating_add(CLOCK_DIFFERENCE_MS))
+            {
                 return Ok(Some(check));
             }
         }

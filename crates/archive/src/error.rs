@@ -46,7 +46,7 @@ pub enum ArchiveError {
     /// An object is not sealed, although a key is given.
     #[error(
         "{object} in {target} is not sealed, so anybody who can write there may have made it; if it is from \
-         before the archive had a key and you trust it, read it with --unsealed-until TIME, the time at \
+         before the archive had a key and you trust it, read it with --unencrypted-until TIME, the time at \
          which the key came"
     )]
     Unsealed {

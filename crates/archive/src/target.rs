@@ -80,7 +80,7 @@ impl Target {
     ///
     /// Region, endpoint and credentials of a bucket come from the usual variables `AWS_…`, or from the role
     /// of the machine. With a key, all that is written is sealed, and nothing else is read, unless
-    /// [`Key::unsealed_until`] says so.
+    /// [`Key::unencrypted_until`] says so.
     ///
     /// # Errors
     /// `Location` when the text names neither, or the place can't be used.

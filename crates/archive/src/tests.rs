@@ -244,7 +244,7 @@ async fn with_a_key_no_note_and_no_check_counts_that_somebody_else_has_put_there
     fs::copy(from, to).unwrap();
     assert!(own.formers().await.unwrap().is_empty());
 
-    plain.claim_check(7, &Check { ended_ms: Some(1), ..check(9, 0) }).await.unwrap().unwrap();
+    plain.claim_check(7, &Check { finished_ms: Some(1), ..check(9, 0) }).await.unwrap().unwrap();
     assert_eq!(own.last_check().await.unwrap(), None);
     assert!(own.claim_check(7, &check(1, 2)).await.unwrap().is_some(), "the day's test is still to be made");
 }
@@ -325,9 +325,9 @@ async fn pruning_keeps_every_moment_that_is_wanted_and_leaves_no_base_without_it
     assert_eq!(pruned, Pruned::default(), "a clock that is far ahead costs nothing");
 }
 
-fn check(node_id: u64, begun_ms: u64) -> Check {
+fn check(node_id: u64, started_ms: u64) -> Check {
     let (base, end, failure) = (Some(at(10)), None, None);
-    Check { node_id, begun_ms, ended_ms: None, base, end, keys: 7, bytes: 70, failure }
+    Check { node_id, started_ms, finished_ms: None, base, end, keys: 7, bytes: 70, error: failure }
 }
 
 #[tokio::test]
@@ -343,13 +343,13 @@ async fn one_node_makes_the_check_of_a_day_and_another_one_if_nothing_comes_of_i
 
     let second = claim(2, 5).await.unwrap();
     let failed =
-        Check { ended_ms: Some(6 * HOUR_MS), failure: Some("no room".to_owned()), ..check(2, 5 * HOUR_MS) };
+        Check { finished_ms: Some(6 * HOUR_MS), error: Some("no room".to_owned()), ..check(2, 5 * HOUR_MS) };
     archive.report_check(&second, &failed).await.unwrap();
     assert_eq!(archive.last_check().await.unwrap(), Some(failed));
     assert_eq!(claim(3, 7).await, None, "a failure stands for a while");
 
     let third = claim(3, 11).await.unwrap();
-    let good = Check { ended_ms: Some(12 * HOUR_MS), ..check(3, 11 * HOUR_MS) };
+    let good = Check { finished_ms: Some(12 * HOUR_MS), ..check(3, 11 * HOUR_MS) };
     archive.report_check(&third, &good).await.unwrap();
     assert_eq!(claim(1, 23).await, None, "it is done");
     assert_eq!(archive.last_check().await.unwrap(), Some(good.clone()));
@@ -358,9 +358,12 @@ async fn one_node_makes_the_check_of_a_day_and_another_one_if_nothing_comes_of_i
     assert_eq!(archive.last_check().await.unwrap(), Some(good.clone()), "the next one has not ended");
 
     // A node whose clock is a century ahead.
-    let begun_ms = 2_000_000 * HOUR_MS;
-    let early = archive.claim_check(80_000, &check(2, begun_ms)).await.unwrap().unwrap();
-    archive.report_check(&early, &Check { ended_ms: Some(begun_ms), ..check(2, begun_ms) }).await.unwrap();
+    let started_ms = 2_000_000 * HOUR_MS;
+    let early = archive.claim_check(80_000, &check(2, started_ms)).await.unwrap().unwrap();
+    archive
+        .report_check(&early, &Check { finished_ms: Some(started_ms), ..check(2, started_ms) })
+        .await
+        .unwrap();
     assert_eq!(archive.last_check().await.unwrap(), Some(good), "it hides no other");
     assert!(first < second && second < third);
 }

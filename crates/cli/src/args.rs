@@ -63,11 +63,11 @@ pub struct OutputArgs {
         short = 'o',
         long = "output",
         value_enum,
-        value_name = "FORM",
+        value_name = "FORMAT",
         default_value_t,
         default_value_if("json", ArgPredicate::IsPresent, "json")
     )]
-    pub(crate) form: Format,
+    pub(crate) format: Format,
     /// The same as -o json
     #[arg(long, conflicts_with = "output")]
     json: bool,
@@ -147,7 +147,7 @@ pub struct ClientArgs {
 impl ClientArgs {
     /// These options if the command speaks to the cluster, and in any case the form of what is printed.
     pub(crate) fn used_if(&self, asks_nodes: bool) -> (Option<&Self>, Format) {
-        (asks_nodes.then_some(self), self.output.form)
+        (asks_nodes.then_some(self), self.output.format)
     }
 
     /// A client for the endpoints, with the usual time limit.

@@ -77,7 +77,7 @@ pub enum AuthAction {
         name: String,
         /// The right that is asked about
         #[arg(value_enum)]
-        right: RightArg,
+        permission: RightArg,
         /// The key
         key: OsString,
         /// All keys that begin with KEY
@@ -98,7 +98,7 @@ pub struct EnableArgs {
     yes: bool,
     /// Go on although nodes have neither a cluster secret nor certificates to know each other by
     #[arg(long)]
-    allow_unproven_members: bool,
+    allow_unauthenticated_peers: bool,
 }
 
 /// Half of what may be done with keys.
@@ -134,13 +134,13 @@ pub(crate) async fn auth(action: AuthAction, io: &mut Io<'_>) -> Result<(), Fail
             let text = if status.enabled { "enabled" } else { "disabled" };
             io.done(text, &json!({ "enabled": status.enabled, "revision": status.revision }))
         }
-        AuthAction::Can { name, right, key, prefix, client } => {
-            let right = match right {
+        AuthAction::Can { name, permission, key, prefix, client } => {
+            let permission = match permission {
                 RightArg::Read => Right::Read,
                 RightArg::Write => Right::Write,
             };
             let keys = if prefix { Range::Prefix(bytes(key)) } else { Range::Key(bytes(key)) };
-            let found = client.client()?.auth_can(&name, right, &keys).await?;
+            let found = client.client()?.auth_can(&name, permission, &keys).await?;
             let text = match found.roles.as_slice() {
                 _ if !found.allowed => "no".to_owned(),
                 [] => "yes".to_owned(),
@@ -167,7 +167,7 @@ async fn enable(options: &EnableArgs, args: &ClientArgs, io: &mut Io<'_>) -> Res
         }
         return io.done("authentication is enabled already", &json!({ "enabled": true }));
     }
-    if !options.allow_unproven_members {
+    if !options.allow_unauthenticated_peers {
         refuse_unproven_members(&client).await?;
     }
     let users = client.users().await?;
@@ -205,16 +205,16 @@ Continue as root:
 /// answer needs no look: it can't come back without the proof that the others demand.
 async fn refuse_unproven_members(client: &Client) -> Result<(), Failure> {
     let statuses = client.members().await?.members.into_iter().filter_map(|member| member.status);
-    let open: Vec<_> = statuses.filter(|node| !node.members_are_proven).map(|node| node.node_id).collect();
+    let open: Vec<_> = statuses.filter(|node| !node.peers_authenticated).map(|node| node.node_id).collect();
     if open.is_empty() {
         return Ok(());
     }
     let message = format!(
         "nodes {open:?} can't tell members from strangers, who could get all data that way; nothing was changed"
     );
-    Err(Failure::failed("unproven_members", message).hint(
+    Err(Failure::failed("unauthenticated_peers", message).hint(
         "start all nodes with the same --cluster-secret-file, or with --peer-trusted-ca-file, and end any \
-         change-over to them; or add --allow-unproven-members if no stranger reaches them",
+         change-over to them; or add --allow-unauthenticated-peers if no stranger reaches them",
     ))
 }
 

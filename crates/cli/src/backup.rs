@@ -25,7 +25,7 @@ use crate::output::{Io, human_size, or_dash};
 /// The code of failures with backup files.
 const UNUSABLE: &str = "backup";
 /// The columns in which backups are shown.
-const COLUMNS: [&str; 5] = ["FILE", "MADE", "REVISION", "SIZE", "CLUSTER"];
+const COLUMNS: [&str; 5] = ["FILE", "CREATED", "REVISION", "SIZE", "CLUSTER"];
 
 pub(crate) const HELP: &str = help!(
     "  kvorum backup create /backup
@@ -76,7 +76,7 @@ const STATUS_HELP: &str = help!(
   kvorum backup status -o json | jq .lag_ms
   kvorum backup status --from s3://backups/kvorum --key-file archive.key
 
-Nodes with --backup-to ship all that happens to an archive, and one of them restores it each day
+Nodes with --archive-url ship all that happens to an archive, and one of them restores it each day
 to prove it. This tells which times can be restored and what came of the last test. The exit code
 is 1, at any node, if archiving has stopped, if the nodes' backup settings differ, if the archive
 is more than five minutes late, if the last test failed, or if it was made more than two days ago.
@@ -111,7 +111,7 @@ pub enum BackupAction {
     #[command(after_help = LIST_HELP)]
     List {
         /// The folder, or a backup
-        #[arg(value_name = "FILE-OR-FOLDER", default_value = ".")]
+        #[arg(value_name = "FILE-OR-DIR", default_value = ".")]
         path: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
@@ -120,8 +120,8 @@ pub enum BackupAction {
     #[command(after_help = PRUNE_HELP)]
     Prune {
         /// The folder
-        #[arg(value_name = "FOLDER")]
-        folder: PathBuf,
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
         /// Keep the N newest ones
         #[arg(
             long,
@@ -157,7 +157,7 @@ impl BackupAction {
             Self::Verify { output, .. }
             | Self::List { output, .. }
             | Self::Prune { output, .. }
-            | Self::Confirm(ConfirmArgs { output, .. }) => (None, output.form),
+            | Self::Confirm(ConfirmArgs { output, .. }) => (None, output.format),
         }
     }
 }
@@ -167,9 +167,9 @@ pub(crate) async fn backup(action: BackupAction, io: &mut Io<'_>) -> Result<(), 
         BackupAction::Create(args) => create::create(&args, io).await,
         BackupAction::Verify { files, .. } => verify(&files, io),
         BackupAction::List { path, .. } => folder::list(&path, io),
-        BackupAction::Prune { folder, keep, keep_days, dry_run, .. } => {
+        BackupAction::Prune { dir, keep, keep_days, dry_run, .. } => {
             let keep = Keep { newest: keep, days: keep_days };
-            folder::prune(&folder, keep, dry_run, io)
+            folder::prune(&dir, keep, dry_run, io)
         }
         BackupAction::Status(args) => status::status(&args, io).await,
         BackupAction::Confirm(args) => confirm::confirm(&args, io).await,

@@ -46,9 +46,9 @@ For a new cluster, `kvorum setup` makes certificates and all the rest in one go.
 );
 const SHOW_HELP: &str = help!(
     "  kvorum cert show certs/*.crt
-  kvorum cert show /etc/kvorum/kv1.crt --ends-within 30 || echo renew it
+  kvorum cert show /etc/kvorum/kv1.crt --expires-within 30 || echo renew it
 
-With --ends-within the exit code is 4 if one of them ends in so many days, or has."
+With --expires-within the exit code is 4 if one of them ends in so many days, or has."
 );
 const REVOKE_HELP: &str = help!(
     "  kvorum cert revoke certs/billing.crt
@@ -79,7 +79,7 @@ enum CertAction {
         files: Vec<PathBuf>,
         /// Exit with 4 if one ends within so many days
         #[arg(long, value_name = "DAYS", value_parser = kvorum_units::days::<u32>)]
-        ends_within: Option<u32>,
+        expires_within: Option<u32>,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -122,8 +122,8 @@ struct MakeArgs {
 impl CertArgs {
     pub(crate) fn format(&self) -> Format {
         match &self.action {
-            Some(CertAction::Show { output, .. } | CertAction::Revoke { output, .. }) => output.form,
-            None => self.make.output.form,
+            Some(CertAction::Show { output, .. } | CertAction::Revoke { output, .. }) => output.format,
+            None => self.make.output.format,
         }
     }
 }
@@ -178,7 +178,7 @@ pub(crate) fn is_host(text: &str) -> bool {
 pub(crate) fn cert(args: CertArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     match args.action {
         None => make(args.make, io),
-        Some(CertAction::Show { files, ends_within, .. }) => show(&files, ends_within, io),
+        Some(CertAction::Show { files, expires_within, .. }) => show(&files, expires_within, io),
         Some(CertAction::Revoke { files, out, .. }) => revoke(&files, &out, io),
     }
 }
@@ -218,7 +218,7 @@ fn make(args: MakeArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         rows.push(row(certificate, &what, whom, &days.to_string()));
         rows.push(row(key, "its key", whom, ""));
     }
-    io.rows(&["FILE", "IS FOR", "GIVE IT TO", "DAYS"], rows)?;
+    io.rows(&["FILE", "PURPOSE", "USED BY", "DAYS"], rows)?;
     next_steps(&store, &signed, io)
 }
 
@@ -291,14 +291,14 @@ fn made_json(store: &Store, signed: &[Signed]) -> Value {
         "list": store.list_file(),
         "days": store.days,
     });
-    json!({ "authority": authority, "certificates": certificates })
+    json!({ "ca": authority, "certificates": certificates })
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
     std::fs::read_to_string(path).map_err(|error| cannot("read", path, &error))
 }
 
-fn show(files: &[PathBuf], ends_within: Option<u32>, io: &mut Io<'_>) -> Result<(), Failure> {
+fn show(files: &[PathBuf], expires_within: Option<u32>, io: &mut Io<'_>) -> Result<(), Failure> {
     let mut found = Vec::new();
     for path in files {
         let facts = Facts::read(&read(path)?);
@@ -314,7 +314,7 @@ fn show(files: &[PathBuf], ends_within: Option<u32>, io: &mut Io<'_>) -> Result<
                 "name": facts.name,
                 "names": facts.names,
                 "issuer": facts.issuer,
-                "ends": ends(facts),
+                "expires": ends(facts),
                 "days": facts.days(),
             });
             let revoked = if let Purpose::Revocations(count) = facts.purpose { Some(count) } else { None };
@@ -340,16 +340,16 @@ fn show(files: &[PathBuf], ends_within: Option<u32>, io: &mut Io<'_>) -> Result<
                 or_dash(days),
             ]
         });
-        io.rows(&["FILE", "IS FOR", "KNOWN AS", "SIGNED BY", "ENDS", "DAYS"], rows)?;
+        io.rows(&["FILE", "PURPOSE", "NAMES", "ISSUER", "EXPIRES", "DAYS"], rows)?;
     }
     let is_near =
         |limit: u32| found.iter().any(|(_, facts)| facts.days().is_some_and(|days| days < limit.into()));
-    if ends_within.is_some_and(is_near) { Err(Failure::Quiet(Exit::ConditionFailed)) } else { Ok(()) }
+    if expires_within.is_some_and(is_near) { Err(Failure::Quiet(Exit::ConditionFailed)) } else { Ok(()) }
 }
 
 fn purpose(facts: &Facts) -> &'static str {
     match facts.purpose {
-        Purpose::Authority => "authority",
+        Purpose::Authority => "ca",
         Purpose::Server => "node",
         Purpose::Client => "client",
         Purpose::Revocations(_) => "revocations",

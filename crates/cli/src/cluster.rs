@@ -20,7 +20,7 @@ pub(crate) const MEMBER_HELP: &str = help!(
     "  kvorum member list
   kvorum member add 4 10.0.0.4:21002 --promote
   kvorum member replace 3 10.0.0.4:21002
-  kvorum member move 3 10.0.0.9:21002
+  kvorum member update 3 10.0.0.9:21002
   kvorum member remove 2
 
 A node joins as a learner, which receives all data and has no vote, and becomes a
@@ -40,7 +40,7 @@ command to wait again."
 );
 const PROMOTE_HELP: &str = help!("  kvorum member promote 4");
 const MOVE_HELP: &str = help!(
-    "  kvorum member move 3 10.0.0.9:21002
+    "  kvorum member update 3 10.0.0.9:21002
 
 Then stop the node, and start it with its data folder at the new address. The old address
 counts until the node answers at the new one. Moving it to the old one calls the move off."
@@ -104,7 +104,7 @@ pub enum MemberAction {
     },
     /// Give a member another address
     #[command(after_help = MOVE_HELP)]
-    Move {
+    Update {
         /// The member's id
         id: u64,
         /// Its new peer address: port 21002 for a node from `kvorum setup`
@@ -132,7 +132,7 @@ impl MemberAction {
             Self::List { client }
             | Self::Add { client, .. }
             | Self::Promote { client, .. }
-            | Self::Move { client, .. }
+            | Self::Update { client, .. }
             | Self::Remove { client, .. } => client,
             Self::Replace(args) => &args.client,
         }
@@ -219,8 +219,8 @@ pub(crate) async fn member(action: MemberAction, io: &mut Io<'_>) -> Result<(), 
             client.client()?.promote(id).await?;
             io.done(&format!("node {id} is a voter"), &json!({ "id": id, "role": "voter" }))
         }
-        MemberAction::Move { id, addr, client } => {
-            let pending = client.client_within(ADD_TIMEOUT)?.move_member(id, &addr).await?;
+        MemberAction::Update { id, addr, client } => {
+            let pending = client.client_within(ADD_TIMEOUT)?.update_member(id, &addr).await?;
             let said = pending.as_ref().map_or_else(
                 || format!("node {id} is at {addr}"),
                 |why| {
@@ -245,7 +245,9 @@ async fn list(args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         let yes = |on: bool| if on { "yes" } else { "no" }.to_owned();
         vec![
             member.id.to_string(),
-            member.moves_to.map_or_else(|| member.addr.clone(), |new| format!("{} -> {new}", member.addr)),
+            member
+                .pending_addr
+                .map_or_else(|| member.addr.clone(), |new| format!("{} -> {new}", member.addr)),
             member.role.name().to_owned(),
             yes(member.leader),
             yes(member.reachable),
@@ -407,7 +409,7 @@ pub(crate) async fn init(args: InitArgs, io: &mut Io<'_>) -> Result<(), Failure>
     let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
     io.done(&text, &json!({ "endpoint": endpoint, "voters": voters }))?;
     io.out.flush()?;
-    for warning in warnings(statuses.iter().map(|status| (status.node_id, &status.open[..]))) {
+    for warning in warnings(statuses.iter().map(|status| (status.node_id, &status.security_warnings[..]))) {
         io.note(&warning);
     }
     Ok(())

@@ -107,8 +107,8 @@ fn incomplete(gaps: &[Gap]) -> Failure {
     let details = gaps.iter().map(|Gap { after, before }| {
         Object::default().some_bytes("after", after.as_ref()).some_bytes("before", before.as_ref())
     });
-    let details = json!({ "left_out": details.collect::<Vec<_>>() });
-    Failure::new(Exit::ConditionFailed, "damaged", message).with(details).hint(
+    let details = json!({ "omitted": details.collect::<Vec<_>>() });
+    Failure::new(Exit::ConditionFailed, "storage_corrupt", message).with(details).hint(
         "a backup or an archive may have them: `kvorum undo --archive` puts keys back; single keys between \
          these can be there for `kvorum get`",
     )

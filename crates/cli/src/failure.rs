@@ -20,7 +20,7 @@ const NOT_FOUND: [&str; 7] = [
     "user_not_found",
     "role_not_found",
     "role_not_granted",
-    "right_not_granted",
+    "permission_not_granted",
 ];
 
 /// The exit codes, which scripts rely on.
@@ -292,19 +292,21 @@ fn hint_for_refusal(code: &str) -> Option<&'static str> {
     Some(match code {
         "user_not_found" => "`kvorum user list` shows all users",
         "role_not_found" => "`kvorum role list` shows all roles",
-        "right_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
+        "permission_not_granted" => "`kvorum role get` shows its rights; name the keys as it was given them",
         "unknown_route" => "the node may run an older release, or a proxy may have changed the path",
         "user_exists" => "`kvorum user passwd` gives it another password",
         "no_root_user" | "no_root_role" => "`kvorum auth enable` sets that up",
-        "unauthorized" => {
+        "invalid_cluster_secret" => {
             "pass the cluster's secret with --cluster-secret-file or KVORUM_CLUSTER_SECRET, or with --token-file the operator-token of the one node that --endpoints names"
         }
         "membership_change_in_progress" => "wait until it has ended, then repeat",
-        "damaged" => {
+        "storage_corrupt" => {
             "`kvorum status` tells whether another node has it; `kvorum export` keeps all that can be read"
         }
         "idempotency_mismatch" => "use a new --idempotency-key for each write",
-        "answer_lost" => "it was carried out, only its answer is missing: read the keys, do not repeat it",
+        "response_unavailable" => {
+            "it was carried out, only its answer is missing: read the keys, do not repeat it"
+        }
         _ => return None,
     })
 }
@@ -358,14 +360,14 @@ mod tests {
             (api("not_found"), Exit::NotFound),
             (api("lease_not_found"), Exit::NotFound),
             (api("unknown_route"), Exit::Failed),
-            (api("unauthorized"), Exit::Failed),
+            (api("invalid_cluster_secret"), Exit::Failed),
             (api("user_not_found"), Exit::NotFound),
-            (api("right_not_granted"), Exit::NotFound),
+            (api("permission_not_granted"), Exit::NotFound),
             (api("role_exists"), Exit::Failed),
             (Error::Unauthenticated { code: message(), message: message() }, Exit::Failed),
             (Error::PermissionDenied { message: message() }, Exit::Failed),
             (api("compacted"), Exit::Failed),
-            (api("answer_lost"), Exit::Failed),
+            (api("response_unavailable"), Exit::Failed),
             (Error::Unavailable { message: message(), cause: UnavailableCause::Other }, Exit::Unavailable),
             (Error::Transport { message: message(), tls: None }, Exit::Unavailable),
             (Error::Timeout { message: message(), details: Map::new() }, Exit::Unavailable),
@@ -416,7 +418,7 @@ mod tests {
     #[test]
     fn a_write_whose_answer_is_lost_is_said_to_be_carried_out() {
         let mut text = Vec::new();
-        Failure::from(api("answer_lost")).print(&mut text, Format::Text).unwrap();
+        Failure::from(api("response_unavailable")).print(&mut text, Format::Text).unwrap();
         let text = String::from_utf8(text).unwrap();
         assert!(text.starts_with("error: m\nhint: it was carried out"), "{text}");
     }

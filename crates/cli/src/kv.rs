@@ -67,7 +67,7 @@ pub struct PutArgs {
     #[arg(long, group = "condition", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     if_revision: Option<i64>,
     /// A token, unique to this write, with which it can be repeated safely; one is made unless given
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     /// Attach the key to this lease, with which it ends
     #[arg(long, value_name = "ID", value_parser = parse_lease_id)]
@@ -118,7 +118,7 @@ pub struct DelArgs {
     #[arg(long, group = "condition", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     if_revision: Option<i64>,
     /// A token, unique to this write, with which it can be repeated safely; one is made unless given
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     #[command(flatten)]
     repeated: Repeated,

@@ -205,7 +205,7 @@ impl Command {
     fn options(&self) -> (Option<&ClientArgs>, Format) {
         let client = match self {
             Self::Login(args) => return args.client.used_if(false),
-            Self::Logout(args) => return (None, args.output.form),
+            Self::Logout(args) => return (None, args.output.format),
             Self::Put(args) => &args.client,
             Self::Get(args) => &args.client,
             Self::Del(args) => &args.client,
@@ -234,8 +234,8 @@ impl Command {
             Self::Snapshot(args) => &args.client,
             Self::Init(args) => &args.client,
             Self::Cert(args) => return (None, args.format()),
-            Self::Setup(args) => return (None, args.output.form),
-            Self::Migrate(args) => return (None, args.output.form),
+            Self::Setup(args) => return (None, args.output.format),
+            Self::Migrate(args) => return (None, args.output.format),
             Self::Local(_) | Self::Completions(_) | Self::Man(_) => return (None, Format::Text),
         };
         client.used_if(true)

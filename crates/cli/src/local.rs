@@ -35,7 +35,7 @@ pub(crate) const HELP: &str = help!(
     "  kvorum local
   kvorum local --nodes 5
   kvorum local --tls
-  kvorum local --backup-to ./kvorum-backups
+  kvorum local --archive-url ./kvorum-backups
   kvorum local --data-dir /tmp/try --base-port 31001 --grpc-base-port 0
   kvorum local --serve-arg=--log-format --serve-arg=json
 
@@ -67,7 +67,7 @@ pub struct LocalArgs {
     tls: bool,
     /// Archive all that the cluster does in this folder or bucket, from which any moment can be restored
     #[arg(long, value_name = "TARGET")]
-    backup_to: Option<OsString>,
+    archive_url: Option<OsString>,
     /// One more argument for each node's `serve`; repeat it for several
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
     serve_arg: Vec<OsString>,
@@ -92,7 +92,7 @@ pub(crate) async fn run(args: LocalArgs, io: &mut Io<'_>) -> Result<(), Failure>
     }
     let client = builder.build()?;
     io.stage(&format!("starting {} in {}", nodes(plan.nodes.len()), plan.folder.display()));
-    let backup = args.backup_to.into_iter().flat_map(|target| ["--backup-to".into(), target]);
+    let backup = args.archive_url.into_iter().flat_map(|target| ["--archive-url".into(), target]);
     let serve_args: Vec<OsString> = backup.chain(args.serve_arg).collect();
     let mut fleet = Fleet::start(&plan, certificates.as_ref(), &serve_args, &secret)?;
     let formed = tokio::select! {

@@ -18,7 +18,7 @@ pub(crate) const HELP: &str = help!("  kvorum man /usr/local/share/man/man1");
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
     /// The folder of the pages, which is made if it does not exist
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 /// Writes the page of `root` and of every command below it.
@@ -26,16 +26,16 @@ pub(crate) fn man(args: &ManArgs, mut root: Command) -> Result<(), Failure> {
     // Gives each command its full name.
     root.build();
     write_pages(args, &root).map_err(|error| {
-        let message = format!("cannot write manual pages to {}: {error}", args.folder.display());
+        let message = format!("cannot write manual pages to {}: {error}", args.dir.display());
         Failure::failed("output", message)
     })
 }
 
 fn write_pages(args: &ManArgs, root: &Command) -> io::Result<()> {
-    fs::create_dir_all(&args.folder)?;
+    fs::create_dir_all(&args.dir)?;
     let mut waiting = vec![root];
     while let Some(command) = waiting.pop() {
-        fs::write(args.folder.join(format!("{}.1", name(command))), page(command)?)?;
+        fs::write(args.dir.join(format!("{}.1", name(command))), page(command)?)?;
         waiting.extend(shown(command));
     }
     Ok(())
@@ -131,13 +131,13 @@ mod tests {
     #[test]
     fn each_command_that_is_shown_has_a_page() {
         let dir = tempfile::tempdir().unwrap();
-        let args = ManArgs { folder: dir.path().join("new/man1") };
+        let args = ManArgs { dir: dir.path().join("new/man1") };
         man(&args, command()).unwrap();
-        let pages = fs::read_dir(&args.folder).unwrap().map(|page| page.unwrap().file_name());
+        let pages = fs::read_dir(&args.dir).unwrap().map(|page| page.unwrap().file_name());
         let mut pages: Vec<_> = pages.collect();
         pages.sort();
         assert_eq!(pages, ["kvorum-add.1", "kvorum.1"]);
-        let root = fs::read_to_string(args.folder.join("kvorum.1")).unwrap();
+        let root = fs::read_to_string(args.dir.join("kvorum.1")).unwrap();
         assert!(root.ends_with(".SH SUBCOMMANDS\n.TP\nkvorum\\-add(1)\nAdd a member\n"), "{root}");
     }
 

@@ -78,7 +78,7 @@ pub enum RoleAction {
         role: String,
         /// The right
         #[arg(value_enum)]
-        right: RightArg,
+        permission: RightArg,
         #[command(flatten)]
         keys: KeysArgs,
         #[command(flatten)]
@@ -192,8 +192,8 @@ async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
             client.client()?.role_delete(&role).await?;
             io.done(&format!("the role {role} is deleted"), &json!({ "deleted": role }))
         }
-        RoleAction::Grant { role, right, keys, client } => {
-            let grant = Grant { right: right.into(), keys: keys.range() };
+        RoleAction::Grant { role, permission, keys, client } => {
+            let grant = Grant { right: permission.into(), keys: keys.range() };
             client.client()?.role_grant(&role, grant.right, &grant.keys).await?;
             io.done(&format!("{role} may {}", described(&grant)), &grant_json(&grant).with("role", &role))
         }
@@ -208,10 +208,10 @@ async fn carry_out(action: RoleAction, io: &mut Io<'_>) -> Result<(), Failure> {
 
 async fn get(role: &str, args: &ClientArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let rights = args.client()?.role_rights(role).await?;
-    let json = json!({ "role": role, "rights": rights.iter().map(grant_json).collect::<Vec<_>>() });
+    let json = json!({ "role": role, "permissions": rights.iter().map(grant_json).collect::<Vec<_>>() });
     let row = |grant: &Grant| vec![grant.right.name().to_owned(), keys_described(&grant.keys)];
     io.note_if_empty(rights.is_empty(), "the role has no rights");
-    io.list(&rights, &json, described, &["RIGHT", "KEYS"], row)
+    io.list(&rights, &json, described, &["PERMISSION", "KEYS"], row)
 }
 
 /// Prints the names of users or roles, one a line.
@@ -239,7 +239,7 @@ pub(crate) fn keys_described(keys: &Range) -> String {
 }
 
 pub(crate) fn grant_json(grant: &Grant) -> Object {
-    keys_json(&grant.keys).with("right", grant.right.name())
+    keys_json(&grant.keys).with("permission", grant.right.name())
 }
 
 /// Keys in the names of the API; all of them are those with an empty prefix.

@@ -33,7 +33,7 @@ pub struct ScanArgs {
     prefix: Option<OsString>,
     /// The same, as other commands have it
     #[arg(long = "prefix", value_name = "PREFIX", hide = true, conflicts_with_all = ["prefix", "start", "end"])]
-    also_prefix: Option<OsString>,
+    prefix_option: Option<OsString>,
     /// The first key
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
@@ -61,7 +61,7 @@ pub struct ScanArgs {
 
 pub(crate) async fn scan(args: ScanArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let client = args.client.client()?;
-    let range = match (args.prefix.or(args.also_prefix), args.start, args.end) {
+    let range = match (args.prefix.or(args.prefix_option), args.start, args.end) {
         (Some(prefix), _, _) => Range::Prefix(bytes(prefix)),
         (None, None, None) => Range::All,
         (None, start, end) => Range::Between { start: start.map(bytes), end: end.map(bytes) },

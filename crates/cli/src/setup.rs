@@ -35,10 +35,10 @@ const BCRYPT_COST: u32 = 10;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum setup --nodes kv1=10.0.0.1,kv2=10.0.0.2,kv3=10.0.0.3
-  kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --also kv.example.net
+  kvorum setup --nodes kv1.example.net,kv2.example.net,kv3.example.net --san kv.example.net
   kvorum setup --nodes kv4=10.0.0.4        one more node for the same cluster
   kvorum setup --renew                     new certificates for all nodes
-  kvorum setup --backup-to s3://b/kvorum   continuous backup on all nodes
+  kvorum setup --archive-url s3://b/kvorum   continuous backup on all nodes
 
 Copy each folder to its machine and start the node: the cluster forms by itself, with TLS, a
 secret and authentication on. The password of root is shown once and is stored nowhere. The
@@ -57,12 +57,12 @@ pub struct SetupArgs {
         value_name = "[NAME=]HOST,…",
         value_delimiter = ',',
         value_parser = parse_machine,
-        required_unless_present_any = ["renew", "to", "interval_seconds", "keep_days", "key_file"]
+        required_unless_present_any = ["renew", "url", "interval_seconds", "retention_days", "key_file"]
     )]
     nodes: Vec<Machine>,
     /// More names under which clients call any node, such as that of a load balancer
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
-    also: Vec<String>,
+    san: Vec<String>,
     /// The cluster's name, for `kvorum login`
     #[arg(long, value_name = "NAME", default_value = "kvorum", value_parser = plan::parse_name)]
     name: String,
@@ -89,7 +89,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     let (mut plan, password) = load_plan(&args, &record)?;
     let known = plan.nodes.len();
     let mut inherited = Inherited::from_sources(&sources(&plan, out)?);
-    let has_more_names = plan.add(args.nodes, args.also)?;
+    let has_more_names = plan.add(args.nodes, args.san)?;
     let renews = args.renew || has_more_names;
     let dirs: Vec<_> = plan.nodes.iter().map(|node| out.join(&node.name)).chain([admin.clone()]).collect();
     let sets_backup = args.backup.apply(&mut inherited, &dirs)?;
@@ -136,7 +136,7 @@ pub(crate) fn setup(args: SetupArgs, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     if io.is_json() {
         let nodes = (1..).zip(&plan.nodes).map(|(id, node): (u64, _)| {
-            json!({ "id": id, "name": node.name, "folder": out.join(&node.name), "endpoint": plan.endpoint(node) })
+            json!({ "id": id, "name": node.name, "dir": out.join(&node.name), "endpoint": plan.endpoint(node) })
         });
         let nodes: Vec<_> = nodes.collect();
         return io.json(&json!({
@@ -253,7 +253,7 @@ fn has_nodes(out: &Path) -> bool {
 /// Puts a new certificate, its key and the authority's certificate into a node's `folder`.
 fn certify(store: &mut Store, plan: &Plan, node: &Machine, days: u32, folder: &Path) -> Result<(), Failure> {
     let mut hosts = vec![node.host.clone()];
-    for host in plan.also.iter().map(String::as_str).chain(LOOPBACK) {
+    for host in plan.sans.iter().map(String::as_str).chain(LOOPBACK) {
         if !hosts.iter().any(|known| known == host) {
             hosts.push(host.to_owned());
         }

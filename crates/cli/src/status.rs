@@ -69,15 +69,15 @@ struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     cannot_vote: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    certificate_days: Option<i64>,
+    cert_expires_in_days: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    damage: Option<String>,
+    corruption: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rebuilt_ms: Option<u64>,
+    last_repair_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     superseded: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    open: Vec<Opening>,
+    security_warnings: Vec<Opening>,
     error: Option<String>,
     #[serde(skip)]
     membership: Option<MemberRole>,
@@ -113,7 +113,7 @@ impl Overview {
     /// Whether a node that answers has not heard of the leader.
     fn is_behind(&self, node: &Node) -> bool {
         let differs = self.leader_id.is_some() && node.follows != self.leader_id;
-        differs && node.reachable && !node.ready && node.damage.is_none()
+        differs && node.reachable && !node.ready && node.corruption.is_none()
     }
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
     } else {
         // Nodes name the other options that this command needs.
         let place = Repeated::default().bound(connection, &client).text();
-        let openings = overview.nodes.iter_mut().flat_map(|node| &mut node.open);
+        let openings = overview.nodes.iter_mut().flat_map(|node| &mut node.security_warnings);
         for opening in openings.filter(|opening| opening.command.starts_with("kvorum auth ")) {
             opening.command = format!("{} {place}", opening.command);
         }
@@ -188,9 +188,9 @@ pub(crate) async fn status(args: StatusArgs, io: &mut Io<'_>) -> Result<(), Fail
             );
             return Err(Failure::failed("alarm", "an alarm is raised").hint(hint));
         }
-        if overview.nodes.iter().any(|node| node.damage.is_some()) {
+        if overview.nodes.iter().any(|node| node.corruption.is_some()) {
             let hint = "nodes repair that themselves if they can; see \"Damaged data\" in docs/how-to/disaster-recovery.md";
-            return Err(Failure::failed("damage", "the data of a node is damaged").hint(hint));
+            return Err(Failure::failed("storage_corrupt", "the data of a node is damaged").hint(hint));
         }
         return Ok(());
     }
@@ -209,10 +209,10 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
     let mut header =
         vec!["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG", "SIZE", "REVISION", "HASH", "VERSION"];
     let mut rows: Vec<_> = overview.nodes.iter().map(row).collect();
-    if overview.nodes.iter().any(|node| node.certificate_days.is_some()) {
+    if overview.nodes.iter().any(|node| node.cert_expires_in_days.is_some()) {
         header.push("CERTIFICATE");
         for (row, node) in rows.iter_mut().zip(&overview.nodes) {
-            row.push(or_dash(node.certificate_days.map(days)));
+            row.push(or_dash(node.cert_expires_in_days.map(days)));
         }
     }
     // Colours come last, for they take no room in a column.
@@ -232,7 +232,7 @@ fn print(overview: &Overview, cluster: &str, node: &str, io: &mut Io<'_>) -> Res
         io.line_in(advice.style, &advice.words)?;
         advice.steps.lines().try_for_each(|step| io.line(&format!("  {step}")))?;
     }
-    let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.open[..])));
+    let open = overview.nodes.iter().filter_map(|node| Some((node.id?, &node.security_warnings[..])));
     warnings(open).iter().try_for_each(|warning| io.line_in(WARNING, warning))
 }
 
@@ -349,11 +349,11 @@ fn from_status(status: NodeStatus) -> Node {
         ready: status.ready,
         not_ready_reason: status.not_ready_reason,
         cannot_vote: status.cannot_vote,
-        certificate_days: status.certificate_days,
-        damage: status.damage,
-        rebuilt_ms: status.rebuilt_ms,
+        cert_expires_in_days: status.cert_expires_in_days,
+        corruption: status.corruption,
+        last_repair_ms: status.last_repair_ms,
         superseded: status.superseded,
-        open: status.open,
+        security_warnings: status.security_warnings,
         error: None,
         membership: None,
         follows: status.leader_id,

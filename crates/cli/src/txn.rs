@@ -53,7 +53,7 @@ pub struct TxnArgs {
     #[command(flatten)]
     clauses: Clauses,
     /// A token, unique to this transaction, with which it can be repeated safely; one is made unless given
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
     /// Do not ask, even if the transaction can delete every key
     #[arg(long, short)]

@@ -221,7 +221,7 @@ async fn print_detail(
     match io.format {
         Format::Json => {
             let rights: Vec<_> = rights.map(|(role, grant)| grant_json(grant).with("role", role)).collect();
-            io.json(&json!({ "user": name, "roles": roles, "rights": rights }))
+            io.json(&json!({ "user": name, "roles": roles, "permissions": rights }))
         }
         Format::Text => detail.iter().try_for_each(|(role, rights)| {
             io.line(role)?;
@@ -231,7 +231,7 @@ async fn print_detail(
             let rows = rights.map(|(role, grant)| {
                 vec![role.clone(), grant.right.name().to_owned(), keys_described(&grant.keys)]
             });
-            io.rows(&["ROLE", "RIGHT", "KEYS"], rows)
+            io.rows(&["ROLE", "PERMISSION", "KEYS"], rows)
         }
     }
 }

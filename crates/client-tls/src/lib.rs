@@ -41,7 +41,7 @@ use crate::shown::Shown;
 pub struct Tls {
     ca: Option<PathBuf>,
     certificate: Option<(PathBuf, PathBuf)>,
-    trusts_anybody: bool,
+    skip_verify: bool,
 }
 
 /// Why a client can't speak TLS as it was told to.
@@ -105,7 +105,7 @@ impl Tls {
     /// changed by anybody who is on the way. For tests.
     #[must_use]
     pub fn danger_trust_anybody(mut self) -> Self {
-        self.trusts_anybody = true;
+        self.skip_verify = true;
         self
     }
 
@@ -116,7 +116,7 @@ impl Tls {
     pub fn config(&self, alpn: &[&str]) -> Result<ClientConfig, Error> {
         let provider = provider();
         let config = builder(&provider);
-        let config = if self.trusts_anybody {
+        let config = if self.skip_verify {
             config.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer::new(&provider)))
         } else {
             config.dangerous().with_custom_certificate_verifier(Arc::new(self.trusted()?))

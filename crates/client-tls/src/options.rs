@@ -39,12 +39,12 @@ pub struct Options {
     pub key: Option<OsString>,
     /// Trust any node, whatever its certificate says; for tests only
     #[arg(
-        id = "tls_trusts_anybody",
+        id = "tls_skip_verify",
         long = "insecure-skip-tls-verify",
         env = "KVORUM_INSECURE_SKIP_TLS_VERIFY",
         value_parser = FalseyValueParser::new()
     )]
-    pub trusts_anybody: bool,
+    pub skip_verify: bool,
 }
 
 impl Options {
@@ -65,7 +65,7 @@ impl Options {
             (None, Some(_)) => return Err("--key needs --cert, the file with the key's certificate"),
             (None, None) => {}
         }
-        if self.trusts_anybody {
+        if self.skip_verify {
             tls = tls.danger_trust_anybody();
         }
         Ok(Some(tls).filter(|tls| *tls != Tls::new()))

@@ -99,7 +99,7 @@ impl PortInfo {
 
     async fn ask(mut stream: TcpStream, wanted: PortKind) -> io::Result<Option<Self>> {
         // Paths that belong to the wanted port, which executes nothing for this method.
-        let path = if wanted == PortKind::Peer { "/introduce" } else { "/v1/status" };
+        let path = if wanted == PortKind::Peer { "/handshake" } else { "/v1/status" };
         let method = Self::PROBE_METHOD;
         let request = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;

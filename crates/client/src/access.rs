@@ -103,14 +103,17 @@ struct RightsBody {
 #[serde(default)]
 struct GrantBody {
     #[serde(rename = "permType")]
-    right: Option<Right>,
+    perm_type: Option<Right>,
     key: Base64,
     range_end: Base64,
 }
 
 impl From<GrantBody> for Grant {
     fn from(body: GrantBody) -> Self {
-        Self { right: body.right.unwrap_or(Right::Read), keys: keys_between(body.key.0, body.range_end.0) }
+        Self {
+            right: body.perm_type.unwrap_or(Right::Read),
+            keys: keys_between(body.key.0, body.range_end.0),
+        }
     }
 }
 
@@ -228,7 +231,7 @@ impl Client {
     /// `Api` with code `user_not_found`; `InvalidInput` for [`Right::ReadWrite`] and other ranges.
     pub async fn auth_can(&self, user: &str, right: Right, keys: &Range) -> Result<Permission, Error> {
         let call = Call::read("/v1/auth/can").parameter("user", Some(user));
-        let call = call.parameter("right", Some(right.name()));
+        let call = call.parameter("permission", Some(right.name()));
         let call = match keys {
             Range::All => call.parameter("prefix", Some("")),
             Range::Key(_) | Range::Prefix(_) => keys.add_to_query(call),
@@ -364,7 +367,7 @@ impl Client {
     /// Takes the right to exactly these keys from a role.
     ///
     /// # Errors
-    /// `Api` with code `role_not_found` or `right_not_granted`; `InvalidInput` if there can be no
+    /// `Api` with code `role_not_found` or `permission_not_granted`; `InvalidInput` if there can be no
     /// such keys.
     pub async fn role_revoke(&self, role: &str, keys: &Range) -> Result<(), Error> {
         named("role", role)?;

@@ -27,7 +27,7 @@ pub struct ArchiveStatus {
     /// The bucket or folder; `None` if there is no archive.
     pub target: Option<String>,
     /// The last moment that can be restored, in milliseconds of Unix time, if it is known.
-    pub last_moment_ms: Option<u64>,
+    pub latest_restorable_ms: Option<u64>,
     /// How long ago that was, in milliseconds.
     pub lag_ms: Option<u64>,
     /// The stretches of time of which each moment can be restored, the oldest first.
@@ -39,12 +39,12 @@ pub struct ArchiveStatus {
     /// Bytes of all of it.
     pub bytes: u64,
     /// The last test restore that has ended.
-    pub last_check: Option<TestRestore>,
+    pub last_test_restore: Option<TestRestore>,
     /// Why the archive can't be written or read now, and what to do.
-    pub failure: Option<String>,
+    pub last_error: Option<String>,
     /// The trouble with the archive that lasts until somebody fixes it, and how to.
     #[serde(default)]
-    pub fault: Option<String>,
+    pub blocking_error: Option<String>,
     /// Why the cluster is not archiving now, whichever node is the cause, and what to do.
     #[serde(default)]
     pub stopped: Option<String>,
@@ -77,7 +77,7 @@ pub struct TestRestore {
     /// The node that made it.
     pub node_id: u64,
     /// When it ended, in milliseconds of Unix time.
-    pub ended_ms: u64,
+    pub finished_ms: u64,
     /// The moment that was restored, if it came so far.
     pub restored: Option<ArchiveMoment>,
     /// The keys that there were then.
@@ -85,7 +85,7 @@ pub struct TestRestore {
     /// Bytes that were read for it.
     pub bytes: u64,
     /// Why it failed.
-    pub failure: Option<String>,
+    pub error: Option<String>,
 }
 
 impl Client {

@@ -48,7 +48,7 @@ const STAMP_SEPARATOR: &str = ".kvorum-stamp-";
 /// under the idempotency key, or returns them for every attempt. After any other, that attempt may still
 /// execute.
 const CONCLUSIVE: [&str; 16] = [
-    "answer_lost",
+    "response_unavailable",
     "auth_not_enabled",
     "compacted",
     "condition_failed",
@@ -59,7 +59,7 @@ const CONCLUSIVE: [&str; 16] = [
     "lease_ttl_too_large",
     "no_root_role",
     "no_root_user",
-    "right_not_granted",
+    "permission_not_granted",
     "role_exists",
     "role_not_found",
     "role_not_granted",
@@ -683,7 +683,7 @@ fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Dur
         WRONG_CLUSTER if call.effect != Effect::Probe => {
             Attempt::Refused { error: parts.refusal(status), retry_after }
         }
-        "not_leader" | "unavailable" | "overloaded" | "user_overloaded" => {
+        "not_leader" | "unavailable" | "overloaded" | "throttled" => {
             let retry_after =
                 if parts.details.contains_key("no_cluster") { Some(NEVER) } else { retry_after };
             Attempt::Refused { error: parts.unavailable(), retry_after }
@@ -694,7 +694,7 @@ fn judge<T>(call: &Call, status: u16, parts: ErrorParts, retry_after: Option<Dur
             message,
         }),
         // Certainly not carried out, and no other node would; it ends by an operator's hand.
-        "no_space" | "quota_exceeded" | "corrupt" => Attempt::Final(parts.refusal(status)),
+        "no_space" | "quota_exceeded" | "corrupt_alarm" => Attempt::Final(parts.refusal(status)),
         "outcome_unknown" => Attempt::Lost { error: Error::unknown(message), retry_after },
         "timeout" => {
             let error = Error::Timeout { message, details: parts.details };

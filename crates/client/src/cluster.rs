@@ -118,25 +118,25 @@ pub struct NodeStatus {
     /// True if other nodes must prove to it that they are members, by the cluster's secret or by
     /// certificates.
     #[serde(default)]
-    pub members_are_proven: bool,
+    pub peers_authenticated: bool,
     /// Whole days until its certificate ends, less than zero once it has; absent without TLS.
-    pub certificate_days: Option<i64>,
+    pub cert_expires_in_days: Option<i64>,
     /// How its data is damaged, or differs from that of other members; absent if neither is known.
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
     /// When its damaged data was given up last, to be sent anew by the others, in milliseconds of Unix time.
-    pub rebuilt_ms: Option<u64>,
+    pub last_repair_ms: Option<u64>,
     /// How another cluster was made of what a member had, which has left this one; absent if none is known.
     pub superseded: Option<String>,
     /// The ways in which it is open to strangers beyond its own machine.
     #[serde(default)]
-    pub open: Vec<Opening>,
+    pub security_warnings: Vec<Opening>,
 }
 
 /// A way in which a node is open to strangers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opening {
-    /// `members`, `plain_text` or `no_authentication`.
-    pub way: String,
+    /// `peer_auth_disabled`, `tls_disabled` or `auth_disabled`.
+    pub code: String,
     /// The danger, and how to end it.
     pub message: String,
     /// The command for that.
@@ -152,7 +152,7 @@ pub struct Member {
     pub addr: String,
     /// The address to which it is to move, if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moves_to: Option<String>,
+    pub pending_addr: Option<String>,
     /// Its role by the membership.
     pub role: MemberRole,
     /// True if it leads.
@@ -268,12 +268,12 @@ impl Client {
     /// Moves a member to `addr`, where its peers are to reach it, or calls its move off if it has that
     /// address. Answers why it has not moved yet, or `None` if it has; the move goes on until the member runs
     /// there.
-    pub async fn move_member(&self, id: u64, addr: &str) -> Result<Option<String>, Error> {
+    pub async fn update_member(&self, id: u64, addr: &str) -> Result<Option<String>, Error> {
         #[derive(Deserialize)]
         struct Moved {
             pending: Option<String>,
         }
-        let call = manage(Method::POST, format!("/v1/members/{id}/move")).json(&json!({ "addr": addr }));
+        let call = manage(Method::PATCH, format!("/v1/members/{id}")).json(&json!({ "addr": addr }));
         self.execute(&call).await?.json().map(|moved: Moved| moved.pending)
     }
 

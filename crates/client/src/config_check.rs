@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 pub struct ConfigCheck {
     /// The cluster-wide settings whose values differ between members.
     pub mismatches: Vec<Mismatch>,
-    /// Why the leader is not archiving; `None` if it is, if no member has `backup_to`, or without a leader.
+    /// Why the leader is not archiving; `None` if it is, if no member has `archive_url`, or without a leader.
     pub backup_stopped: Option<String>,
     /// The members that cannot use the archive.
-    pub backup_faults: Vec<BackupFault>,
+    pub backup_errors: Vec<BackupFault>,
 }
 
 /// A setting that must be equal on all members, and is not.

@@ -45,7 +45,7 @@ pub enum Error {
     Api {
         /// The HTTP status.
         status: u16,
-        /// The stable code, such as `unauthorized` or `compacted`.
+        /// The stable code, such as `invalid_cluster_secret` or `compacted`.
         code: String,
         /// The fault, and the way out.
         message: String,
@@ -164,9 +164,9 @@ impl Error {
 
 const PERMISSION_DENIED: &str = "permission_denied";
 /// The code with which a node asks for the cluster's secret.
-pub(crate) const UNAUTHORIZED: &str = "unauthorized";
+pub(crate) const UNAUTHORIZED: &str = "invalid_cluster_secret";
 /// The code with which a node tells that its files are damaged where it was to read.
-pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const DAMAGED: &str = "storage_corrupt";
 
 /// The body of every answer of the API that is not 2xx.
 #[derive(Debug, Deserialize)]

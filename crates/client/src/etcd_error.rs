@@ -51,7 +51,7 @@ const KNOWN: [Known; 24] = [
     (
         "permission is not granted to the role",
         404,
-        "right_not_granted",
+        "permission_not_granted",
         Some("the role has no right to exactly these keys"),
     ),
     ("user name already exists", 409, "user_exists", Some("the user exists already")),
@@ -74,7 +74,7 @@ const KNOWN: [Known; 24] = [
     ),
     ("role name is empty", 400, "invalid_request", None),
     ("mvcc: database space exceeded", 507, "no_space", None),
-    ("corrupt cluster", 500, "corrupt", None),
+    ("corrupt cluster", 500, "corrupt_alarm", None),
     ("too many requests", 429, "overloaded", None),
     ("no leader", 503, "unavailable", None),
     ("server stopped", 503, "unavailable", None),

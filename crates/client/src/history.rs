@@ -149,7 +149,7 @@ impl Client {
         value: impl ToString,
         cluster: Option<&HeaderValue>,
     ) -> Result<MomentBody, Error> {
-        let mut call = Call::read("/v1/moments").parameter(name, Some(value));
+        let mut call = Call::read("/v1/revision").parameter(name, Some(value));
         if let Some(cluster) = cluster {
             call = call.header(CLUSTER, cluster.clone());
         }
@@ -301,7 +301,7 @@ mod tests {
         let moment = json!({ "revision": revision, "time_ms": null }).to_string();
         let members = json!({ "cluster_id": "aa", "members": members }).to_string();
         Scripted::start(move |request| {
-            let is_moment = request.target.starts_with("/v1/moments");
+            let is_moment = request.target.starts_with("/v1/revision");
             Step::reply(200, if is_moment { moment.as_str() } else { members.as_str() })
         })
         .await
@@ -323,7 +323,7 @@ mod tests {
         let node = noted(Some(20), [members.clone(), vec![member(5, two)]].concat()).await;
         assert_eq!(client(&node).revision_at(5_000).await.unwrap(), Agreement::Revision(9));
         let targets: Vec<_> = one.requests().into_iter().map(|request| request.target).collect();
-        assert!(targets[0] == "/v1/moments?at=5000" && targets.len() == 2, "{targets:?}");
+        assert!(targets[0] == "/v1/revision?at=5000" && targets.len() == 2, "{targets:?}");
         // A node of another cluster has taken over the address of a member.
         let stranger = Scripted::start(|request| match request.header("x-kvorum-cluster") {
             Some("aa") => Step::error(409, "wrong_cluster"),

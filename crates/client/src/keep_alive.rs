@@ -216,8 +216,8 @@ mod tests {
     async fn the_first_renewal_ends_with_any_error_and_later_ones_bear_trouble() {
         let client =
             |node: &Scripted| Client::builder().endpoints([node.addr()]).timeout(seconds(2)).build().unwrap();
-        let node = Scripted::steps([scripted::Step::error(401, "unauthorized")]).await;
-        assert_eq!(client(&node).keep_alive(7).next().await.unwrap_err().code(), "unauthorized");
+        let node = Scripted::steps([scripted::Step::error(401, "invalid_cluster_secret")]).await;
+        assert_eq!(client(&node).keep_alive(7).next().await.unwrap_err().code(), "invalid_cluster_secret");
 
         let renewed = || scripted::Step::reply(200, r#"{"revision":5,"id":7,"ttl":1}"#);
         let steps = [

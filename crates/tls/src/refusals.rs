@@ -94,7 +94,7 @@ mod tests {
         for flaw in [kvorum_client_tls::Flaw::Authority, kvorum_client_tls::Flaw::Version1] {
             refusals.note("peer", None, Cause::Flawed(flaw), "");
         }
-        assert_eq!(refusals.counts_by_name(), BTreeMap::from([("flawed", 2)]));
+        assert_eq!(refusals.counts_by_name(), BTreeMap::from([("bad_certificate", 2)]));
     }
 
     #[test]

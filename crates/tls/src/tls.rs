@@ -174,7 +174,7 @@ impl Tls {
         if let Some(doubt) = &made.doubt {
             let certificate = settings.files.certificate.display();
             tracing::warn!(
-                party = settings.party,
+                listener = settings.party,
                 "others will not accept the certificate in {certificate}: {doubt}"
             );
         }
@@ -217,7 +217,7 @@ impl Tls {
         }
         if let Some(made) = taken {
             self.made.store(Arc::new(made));
-            tracing::info!(party, days = self.days_left(), "loaded new certificate files");
+            tracing::info!(listener = party, days = self.days_left(), "loaded new certificate files");
         }
         let Some(refusal) = refusal else {
             (looked.others, looked.is_told) = (None, false);
@@ -226,7 +226,7 @@ impl Tls {
         if !std::mem::replace(&mut looked.is_told, true) {
             self.refused.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
-                party,
+                listener = party,
                 "a new certificate file doesn't count, the former one still does: {refusal}"
             );
         }

@@ -109,7 +109,7 @@ fn print(mut text: String) -> io::Result<()> {
 fn exit_code(outcome: &Outcome) -> u8 {
     if outcome.stats.wrong > 0 {
         FAILED
-    } else if outcome.gave_up || outcome.stats.operations() == 0 {
+    } else if outcome.aborted || outcome.stats.operations() == 0 {
         UNAVAILABLE
     } else {
         DONE

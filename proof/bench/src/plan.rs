@@ -83,7 +83,7 @@ pub struct Args {
     pub timeout: Duration,
     /// Give up when nothing succeeded for so long.
     #[arg(long, default_value = "60", value_name = "SECONDS", value_parser = seconds)]
-    pub give_up: Duration,
+    pub abort_after: Duration,
     /// After a refusal wait a few milliseconds, whatever its Retry-After says.
     #[arg(long)]
     pub ignore_retry_after: bool,
@@ -188,7 +188,7 @@ impl Plan {
             (!args.timeout.is_zero(), "--timeout must be above 0".to_owned()),
             (!(grpc && args.leader_only), "--leader-only asks by HTTP, not by --api grpc".to_owned()),
             (
-                !(grpc && matches!(args.workload, Workload::SeedPut | Workload::SeedRead)),
+                !(grpc && matches!(args.workload, Workload::SimplePut | Workload::SimpleRead)),
                 "the simple workloads are calls by HTTP, not by --api grpc".to_owned(),
             ),
             (!(grpc && args.idempotency_keys), "--api grpc has no --idempotency-keys".to_owned()),
@@ -218,8 +218,8 @@ impl Plan {
             Workload::Get => &[Operation::Get],
             Workload::GetLocal => &[Operation::GetLocal],
             Workload::Mixed => &[Operation::Put, Operation::Get],
-            Workload::SeedPut => &[Operation::SeedPut],
-            Workload::SeedRead => &[Operation::SeedRead],
+            Workload::SimplePut => &[Operation::SimplePut],
+            Workload::SimpleRead => &[Operation::SimpleRead],
         }
     }
 

@@ -39,7 +39,7 @@ pub(crate) struct Report {
     servers: Vec<Server>,
     /// CPU time of all named servers per operation, microseconds.
     servers_cpu_us_per_operation: Option<f64>,
-    gave_up: bool,
+    aborted: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -99,7 +99,7 @@ struct Server {
 
 impl Report {
     pub(crate) fn new(outcome: &Outcome) -> Self {
-        let Outcome { plan, stats, elapsed, client, servers, gave_up } = outcome;
+        let Outcome { plan, stats, elapsed, client, servers, aborted } = outcome;
         let operations = stats.operations();
         let rate = |count: u64| {
             if elapsed.is_zero() { 0.0 } else { count as f64 / elapsed.as_secs_f64() }
@@ -158,7 +158,7 @@ impl Report {
             servers_cpu_us_per_operation: (!servers.is_empty())
                 .then(|| per_operation(servers.iter().map(Watched::cpu).sum()))
                 .flatten(),
-            gave_up: *gave_up,
+            aborted: *aborted,
         }
     }
 
@@ -224,7 +224,7 @@ impl Report {
                 mib(server.resident_bytes_after)
             )?;
         }
-        if self.gave_up {
+        if self.aborted {
             writeln!(out, "gave up: nothing succeeded any more")?;
         }
         Ok(out)

@@ -188,7 +188,7 @@ pub(crate) struct Outcome {
     pub(crate) client: Option<Watched>,
     pub(crate) servers: Vec<Watched>,
     /// True if the run ended because nothing succeeded any more.
-    pub(crate) gave_up: bool,
+    pub(crate) aborted: bool,
 }
 
 /// Carries the plan out. Ctrl-C ends it early with what was counted so far.
@@ -251,8 +251,8 @@ pub(crate) async fn carry_out_until(
         let began = shared.live.last_acknowledged();
         stats.gap(Gap { length: elapsed.saturating_sub(began), began });
     }
-    let Observer { client, servers, gave_up, .. } = observer;
-    Ok(Outcome { plan: plan.clone(), stats, elapsed, client, servers, gave_up })
+    let Observer { client, servers, aborted, .. } = observer;
+    Ok(Outcome { plan: plan.clone(), stats, elapsed, client, servers, aborted })
 }
 
 /// Starts a thread for every `threads`-th connection; the task ends with its counts.
@@ -317,7 +317,7 @@ struct Observer {
     client: Option<Watched>,
     servers: Vec<Watched>,
     measuring: bool,
-    gave_up: bool,
+    aborted: bool,
     last_line: Instant,
     seen: (u64, u64),
     last_success: (u64, Instant),
@@ -331,7 +331,7 @@ impl Observer {
             client: Watched::start(std::process::id()),
             servers,
             measuring: false,
-            gave_up: false,
+            aborted: false,
             last_line: now,
             seen: (0, 0),
             last_success: (0, now),
@@ -355,8 +355,8 @@ impl Observer {
         let succeeded = self.shared.live.succeeded.load(Relaxed);
         if succeeded > self.last_success.0 {
             self.last_success = (succeeded, now);
-        } else if now.saturating_duration_since(self.last_success.1) >= self.shared.plan.args.give_up {
-            self.gave_up = true;
+        } else if now.saturating_duration_since(self.last_success.1) >= self.shared.plan.args.abort_after {
+            self.aborted = true;
             self.shared.stop.store(true, Relaxed);
         }
         let every = self.shared.plan.args.interval;

@@ -159,7 +159,7 @@ async fn load_writes_every_key_once_and_reads_find_them_all() {
     assert_eq!(fake.operations(), 100);
     assert_eq!(fake.keys.lock().unwrap().len(), 100);
     assert!(fake.keys.lock().unwrap().values().all(|value| value.len() == 256));
-    for workload in ["get", "get-local", "seed-read"] {
+    for workload in ["get", "get-local", "simple-read"] {
         let words = ["--workload", workload, "--ops", "300", "--clients", "5"];
         let read = bench(&[addr], &words).await.unwrap();
         assert_eq!((read.stats.operations(), read.stats.error_count(), read.stats.absent), (300, 0, 0));
@@ -182,7 +182,7 @@ async fn a_run_logs_its_user_in_and_shows_the_token_with_each_request() {
 async fn both_ways_to_write_store_the_same_keys() {
     let (fake, addr) = serve(Fake::new("leader")).await;
     let words = ["--ops", "100", "--sequential", "--clients", "2", "--workload"];
-    for (workload, value_size) in [("put", "10"), ("seed-put", "20")] {
+    for (workload, value_size) in [("put", "10"), ("simple-put", "20")] {
         let words = [&words[..], &[workload, "--value-size", value_size]].concat();
         let run = bench(&[addr], &words).await.unwrap();
         assert_eq!((run.stats.operations(), run.stats.error_count()), (100, 0));
@@ -301,9 +301,10 @@ async fn a_dead_server_s_clients_go_on_at_the_next_one() {
     assert_eq!((run.stats.operations(), fake.operations()), (100, 100));
     assert_eq!(run.stats.errors.get("connect: connection refused"), Some(&1), "{:?}", run.stats.errors);
 
-    let alone =
-        bench(&[dead_addr], &["--workload", "failover", "--clients", "2", "--give-up", "0.3"]).await.unwrap();
-    assert!(alone.gave_up && alone.stats.operations() == 0);
+    let alone = bench(&[dead_addr], &["--workload", "failover", "--clients", "2", "--abort-after", "0.3"])
+        .await
+        .unwrap();
+    assert!(alone.aborted && alone.stats.operations() == 0);
     assert_eq!(exit_code(&alone), UNAVAILABLE);
     assert!(alone.stats.longest_gap.length >= Duration::from_millis(100), "a gap without end is a gap");
 }

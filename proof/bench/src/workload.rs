@@ -22,11 +22,9 @@ pub enum Workload {
     /// Writes and linearizable reads; see `--read-percent`.
     Mixed,
     /// Writes through `POST /write`.
-    #[value(name = "simple-put", alias = "seed-put")]
-    SeedPut,
+    SimplePut,
     /// Local reads through `POST /read`.
-    #[value(name = "simple-read", alias = "seed-read")]
-    SeedRead,
+    SimpleRead,
     /// Writes every key exactly once, in order, and retries what failed.
     Load,
     /// Steady writes, to measure how long none is acknowledged while a leader fails.
@@ -39,8 +37,8 @@ pub(crate) enum Operation {
     Put,
     Get,
     GetLocal,
-    SeedPut,
-    SeedRead,
+    SimplePut,
+    SimpleRead,
 }
 
 impl Operation {
@@ -50,13 +48,13 @@ impl Operation {
             Self::Put => "put",
             Self::Get => "get",
             Self::GetLocal => "get_local",
-            Self::SeedPut => "seed_put",
-            Self::SeedRead => "seed_read",
+            Self::SimplePut => "simple_put",
+            Self::SimpleRead => "simple_read",
         }
     }
 
     pub(crate) fn is_write(self) -> bool {
-        matches!(self, Self::Put | Self::SeedPut)
+        matches!(self, Self::Put | Self::SimplePut)
     }
 
     /// The fixed parts of the request.
@@ -66,7 +64,7 @@ impl Operation {
             Self::Put => Shape { start: "PUT /v1/kv/", has_value: true, ..empty },
             Self::Get => Shape { start: "GET /v1/kv/", ..empty },
             Self::GetLocal => Shape { start: "GET /v1/kv/", query: "?consistency=local", ..empty },
-            Self::SeedPut => Shape {
+            Self::SimplePut => Shape {
                 start: "POST /write",
                 body_start: Some(r#"{"Put":{"key":""#),
                 body_middle: r#"","value":""#,
@@ -74,7 +72,7 @@ impl Operation {
                 has_value: true,
                 ..empty
             },
-            Self::SeedRead => {
+            Self::SimpleRead => {
                 Shape { start: "POST /read", body_start: Some("\""), body_middle: "\"", ..empty }
             }
         }
@@ -88,13 +86,13 @@ impl Operation {
             (Self::Put, 200 | 201) if body.starts_with(b"{\"revision\":") => Verdict::Done,
             (Self::Get | Self::GetLocal, 200) if response.body_len == value_size => Verdict::Done,
             (Self::Get | Self::GetLocal, 404) if contains(body, b"\"not_found\"") => Verdict::Absent,
-            (Self::SeedPut, 200) if body == b"\"Ok\"" => Verdict::Done,
-            (Self::SeedRead, 200)
+            (Self::SimplePut, 200) if body == b"\"Ok\"" => Verdict::Done,
+            (Self::SimpleRead, 200)
                 if response.body_len == value_size.saturating_add(EMPTY_READ.len() as u64) =>
             {
                 Verdict::Done
             }
-            (Self::SeedRead, 200) if body == EMPTY_READ => Verdict::Absent,
+            (Self::SimpleRead, 200) if body == EMPTY_READ => Verdict::Absent,
             (_, 200..300) => Verdict::Wrong,
             _ => Verdict::Refused,
         }
@@ -216,7 +214,7 @@ mod tests {
 
     #[test]
     fn each_request_carries_the_idempotency_key_that_was_set_last() {
-        for operation in [Operation::Put, Operation::SeedPut] {
+        for operation in [Operation::Put, Operation::SimplePut] {
             let mut template = RequestTemplate::new(operation.shape(), "h:1", None, 4, 3);
             template.set_idempotency_key(u128::MAX);
             template.set_idempotency_key(0xab);
@@ -247,20 +245,20 @@ mod tests {
         );
         let json = "\r\nContent-Type: application/json\r\nContent-Length: ";
         assert_eq!(
-            request(Operation::SeedPut),
+            request(Operation::SimplePut),
             format!(
                 "POST /write HTTP/1.1\r\nHost: h:1{json}36\r\n\r\n{{\"Put\":{{\"key\":\"b042\",\"value\":\"xyz\"}}}}"
             )
         );
         assert_eq!(
-            request(Operation::SeedRead),
+            request(Operation::SimpleRead),
             format!("POST /read HTTP/1.1\r\nHost: h:1{json}6\r\n\r\n\"b042\"")
         );
     }
 
     #[test]
     fn answers_are_judged_by_status_and_body() {
-        use Operation::{Get, Put, SeedPut, SeedRead};
+        use Operation::{Get, Put, SimplePut, SimpleRead};
         let judge = |operation: Operation, status, body: &[u8]| {
             let response = Response { status, body_len: body.len() as u64, ..Response::default() };
             operation.judge(&response, body, 3)
@@ -272,10 +270,10 @@ mod tests {
         assert_eq!(judge(Get, 200, b"abcd"), Verdict::Wrong);
         assert_eq!(judge(Get, 404, br#"{"error":{"code":"not_found"}}"#), Verdict::Absent);
         assert_eq!(judge(Get, 404, b"no such route"), Verdict::Refused);
-        assert_eq!(judge(SeedPut, 200, b"\"Ok\""), Verdict::Done);
-        assert_eq!(judge(SeedPut, 200, b"\"No\""), Verdict::Wrong);
-        assert_eq!(judge(SeedRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
-        assert_eq!(judge(SeedRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
-        assert_eq!(judge(SeedRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
+        assert_eq!(judge(SimplePut, 200, b"\"Ok\""), Verdict::Done);
+        assert_eq!(judge(SimplePut, 200, b"\"No\""), Verdict::Wrong);
+        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":"abc"}"#), Verdict::Done);
+        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":""}"#), Verdict::Absent);
+        assert_eq!(judge(SimpleRead, 200, br#"{"Ok":"ab"}"#), Verdict::Wrong);
     }
 }

@@ -58,7 +58,7 @@ fn check(rules: &Rules) {
 fn may_read(rules: &Rules, user: &User, keys: &KeyRange) -> bool {
     let roles = user.roles.iter().filter_map(|name| rules.role(name).ok());
     let granted: Vec<_> =
-        roles.flat_map(|role| &role.grants).filter(|grant| grant.right.reads()).map(|it| &it.keys).collect();
+        roles.flat_map(|role| &role.grants).filter(|grant| grant.permission.reads()).map(|it| &it.keys).collect();
     let first = if keys.start().is_empty() { Bytes::from_static(b"\0") } else { keys.start().clone() };
     let is_in = |key: &Bytes, keys: &KeyRange| key >= keys.start() && keys.end().is_none_or(|end| *key < end);
     let ends = granted.iter().filter_map(|keys| keys.end()).filter(|end| *end >= first && is_in(end, keys));

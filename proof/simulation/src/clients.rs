@@ -299,7 +299,7 @@ impl Host for Direct {
                 AccessRefusal::RoleExists
                 | AccessRefusal::RoleNotFound
                 | AccessRefusal::RoleNotGranted
-                | AccessRefusal::RightNotGranted,
+                | AccessRefusal::PermissionNotGranted,
             ))) => Changed::Yes,
             Heard::Answer(Err(error)) if matches!(told(error), Outcome::Failed { .. }) => Changed::No,
             Heard::Answer(Err(_)) | Heard::Nothing(_) => Changed::Unknown,
@@ -316,7 +316,7 @@ fn access_change(change: &Change) -> AccessChange {
         Change::DeleteRole(name) => AccessChange::DeleteRole { name },
         Change::GrantKeys(role, prefix) => AccessChange::GrantKeys {
             role,
-            grant: Grant { keys: KeyRange::prefix(prefix), right: Right::ReadWrite },
+            grant: Grant { keys: KeyRange::prefix(prefix), permission: Right::ReadWrite },
         },
         Change::RevokeKeys(role, prefix) => AccessChange::RevokeKeys { role, keys: KeyRange::prefix(prefix) },
         Change::GrantRole(role) => AccessChange::GrantRole { user, role },

@@ -225,7 +225,7 @@ impl Cluster {
     pub(crate) fn remembers(&self, id: NodeId) -> bool {
         let identity = std::fs::read_to_string(self.dir(id).join("IDENTITY")).unwrap_or_default();
         let identity: serde_json::Value = serde_json::from_str(&identity).unwrap_or_default();
-        identity["cluster_id"].is_string() && identity["catches_up_to"].is_null()
+        identity["cluster_id"].is_string() && identity["vote_after"].is_null()
     }
 
     /// The highest feature level that a node understands.
@@ -326,15 +326,15 @@ fn config(plan: &Plan, root: &Path, id: NodeId) -> Config {
     config.raft.election_timeout_min = plan.heartbeat * 4;
     config.raft.election_timeout_max = plan.heartbeat * 6;
     config.raft.snapshot_log_entries = plan.snapshot_entries;
-    config.raft.log_entries_to_keep = plan.keep_entries;
-    config.storage.log_cache_bytes = plan.log_cache;
+    config.raft.raft_log_entries_to_keep = plan.keep_entries;
+    config.storage.raft_log_cache_bytes = plan.log_cache;
     config.limits.request_timeout = plan.request_timeout;
     config.raft.learner_catch_up_timeout = Duration::from_secs(10);
     // The least that there is.
     config.security.bcrypt_cost = 4;
     config.raft.snapshot_rate_bytes_per_second = std::num::NonZero::new(plan.snapshot_rate);
     // No node may take itself for damaged, whatever happens.
-    config.storage.compare_interval = Some(Duration::from_secs(2));
+    config.storage.corrupt_check_interval = Some(Duration::from_secs(2));
     config.storage.scrub_interval = None;
     if plan.is_json {
         config.raft.peer_encoding = PeerEncoding::Json;

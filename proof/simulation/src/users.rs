@@ -45,7 +45,7 @@ pub(crate) async fn introduce(cluster: &Rc<Cluster>) -> bool {
         AccessChange::GrantRole { user: worker, role: WORK.to_owned() },
     ];
     for prefix in [keys::REGISTER, keys::SEED, keys::LIST, keys::COUNTER, keys::BANK, keys::LOCK] {
-        let grant = Grant { keys: KeyRange::prefix(prefix), right: Right::ReadWrite };
+        let grant = Grant { keys: KeyRange::prefix(prefix), permission: Right::ReadWrite };
         changes.push(AccessChange::GrantKeys { role: WORK.to_owned(), grant });
     }
     changes.push(AccessChange::Enable);

@@ -61,7 +61,7 @@ impl FileKind {
                 ([folders(&state)?, vec![state]].concat(), GUIDES)
             }
             Self::Snapshot => (folders(&data.join("snapshots"))?, GUIDES),
-            Self::Note => (vec![data.to_owned()], &[Name("members", ""), Name("moments", "")]),
+            Self::Note => (vec![data.to_owned()], &[Name("membership.json", ""), Name("revision-times", "")]),
         })
     }
 
@@ -178,7 +178,7 @@ mod tests {
         ("state/gen-000001/000004.blob", Some(FileKind::StateBlob)),
         ("state/CURRENT", Some(FileKind::StateGuide)),
         ("snapshots/1/MANIFEST-000005", Some(FileKind::Snapshot)),
-        ("moments", Some(FileKind::Note)),
+        ("revision-times", Some(FileKind::Note)),
     ];
     const LENGTH: usize = 5_000;
 

@@ -100,7 +100,7 @@ fn permission(grant: &Grant) -> etcd::Permission {
         KeyRange::From(_) => Bytes::from_static(b"\0"),
         KeyRange::Between { start: _, end } => end.clone(),
     };
-    let kind = match grant.right {
+    let kind = match grant.permission {
         Right::Read => etcd::Permission::READ,
         Right::Write => etcd::Permission::WRITE,
         Right::ReadWrite => etcd::Permission::READ_WRITE,
@@ -118,7 +118,7 @@ fn grant(permission: etcd::Permission) -> Option<Grant> {
         _ => return None,
     };
     let keys = KeyRange::named(key, range_end);
-    has_keys(&keys).then_some(Grant { keys, right })
+    has_keys(&keys).then_some(Grant { keys, permission: right })
 }
 
 #[cfg(test)]
@@ -131,7 +131,10 @@ mod tests {
     }
 
     fn rules() -> Rules {
-        let grant = |keys, right| AccessChange::GrantKeys { role: text("r"), grant: Grant { keys, right } };
+        let grant = |keys, right| AccessChange::GrantKeys {
+            role: text("r"),
+            grant: Grant { keys, permission: right },
+        };
         let grant_role = |user, role| AccessChange::GrantRole { user: text(user), role: text(role) };
         let changes = [
             AccessChange::AddUser { name: text(ROOT), hash: text("$2a$04$hash"), no_password: false },

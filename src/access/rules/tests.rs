@@ -40,7 +40,7 @@ fn revoke_role(user: &str, role: &str) -> AccessChange {
 }
 
 fn grant(role: &str, right: Right, keys: KeyRange) -> AccessChange {
-    AccessChange::GrantKeys { role: text(role), grant: Grant { keys, right } }
+    AccessChange::GrantKeys { role: text(role), grant: Grant { keys, permission: right } }
 }
 
 fn delete_role(name: &str) -> AccessChange {
@@ -102,7 +102,7 @@ impl Fixture {
 fn while_authentication_is_off_nobody_is_asked() {
     let fixture = Fixture(Rules::default());
     for request in [Request::Operate, Request::Read(&KeyRange::all()), Request::User("x")] {
-        assert_eq!(fixture.judge(&Author::Anyone, request), None);
+        assert_eq!(fixture.judge(&Author::Anonymous, request), None);
         assert_eq!(fixture.judge(&fixture.author("nobody"), request), None);
     }
 }
@@ -141,7 +141,7 @@ fn each_kind_of_caller_may_what_etcd_allows() {
         (Request::Role("other"), true, denied),
     ] {
         let refused = anyone.then_some(AccessRefusal::Anonymous);
-        assert_eq!(fixture.judge(&Author::Anyone, request), refused, "{request:?}");
+        assert_eq!(fixture.judge(&Author::Anonymous, request), refused, "{request:?}");
         assert_eq!(fixture.judge(&fixture.author("bob"), request), bob, "{request:?}");
         assert_eq!(fixture.judge(&fixture.author("root"), request), None, "{request:?}");
         assert_eq!(fixture.judge(&Author::Operator, request), None, "{request:?}");
@@ -266,14 +266,14 @@ fn changes_answer_as_in_etcd() {
         (grant("r", Right::Read, between("a", "b")), Ok(1)),
         (grant("r", Right::Write, between("a", "b")), Ok(1)),
         (grant("r", Right::Write, between("a", "b")), Ok(1)),
-        (revoke(between("a", "c")), Err(AccessRefusal::RightNotGranted)),
-        (revoke(one("a")), Err(AccessRefusal::RightNotGranted)),
+        (revoke(between("a", "c")), Err(AccessRefusal::PermissionNotGranted)),
+        (revoke(one("a")), Err(AccessRefusal::PermissionNotGranted)),
         (revoke(between("a", "b")), Ok(1)),
         (delete_role("x"), Err(AccessRefusal::RoleNotFound)),
         // While authentication is on, root stays.
-        (delete_user("root"), Err(AccessRefusal::RootStays)),
-        (delete_role("root"), Err(AccessRefusal::RootStays)),
-        (revoke_role("root", "root"), Err(AccessRefusal::RootStays)),
+        (delete_user("root"), Err(AccessRefusal::RootRequired)),
+        (delete_role("root"), Err(AccessRefusal::RootRequired)),
+        (revoke_role("root", "root"), Err(AccessRefusal::RootRequired)),
         (AccessChange::Enable, Ok(0)),
         (AccessChange::Disable, Ok(1)),
         (AccessChange::Disable, Ok(0)),
@@ -300,7 +300,7 @@ fn one_entry_stands_for_a_range_whatever_the_right() {
     // Those that start alike stay in the order in which they came.
     let expected =
         [(between("a", "b"), Right::Read), (between("b", "d"), Right::ReadWrite), (one("b"), Right::Read)];
-    assert_eq!(*grants, expected.map(|(keys, right)| Grant { keys, right }));
+    assert_eq!(*grants, expected.map(|(keys, right)| Grant { keys, permission: right }));
 }
 
 #[test]
@@ -376,8 +376,10 @@ fn changes() -> impl Strategy<Value = AccessChange> {
         (names(), names()).prop_map(|(user, role)| AccessChange::RevokeRole { user, role }),
         names().prop_map(|name| AccessChange::AddRole { name }),
         names().prop_map(|name| AccessChange::DeleteRole { name }),
-        (names(), keys(), right)
-            .prop_map(|(role, keys, right)| AccessChange::GrantKeys { role, grant: Grant { keys, right } }),
+        (names(), keys(), right).prop_map(|(role, keys, right)| AccessChange::GrantKeys {
+            role,
+            grant: Grant { keys, permission: right }
+        }),
         (names(), keys()).prop_map(|(role, keys)| AccessChange::RevokeKeys { role, keys }),
     ]
 }

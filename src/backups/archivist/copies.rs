@@ -143,7 +143,7 @@ impl Archivist {
 
     fn put_copy_off(&mut self, trouble: &Trouble) {
         self.copies.put_off(COPY_PAUSE, trouble.to_string());
-        tracing::warn!(error = %trouble, pause = ?self.copies.pause, "the state can't be copied to the archive now; retrying after a pause");
+        tracing::warn!(error = %trouble, backoff = ?self.copies.pause, "the state can't be copied to the archive now; retrying after a pause");
         self.desk.progress.update(|figures| figures.failures_total += 1);
     }
 }

@@ -58,13 +58,13 @@ impl Copied {
 
 /// Copies the state as it is now.
 pub(super) async fn make(parts: Parts, moments: &Moments) -> Result<Copied, Trouble> {
-    let (runtime, begun_ms) = (parts.runtime.clone(), unix_ms());
+    let (runtime, started_ms) = (parts.runtime.clone(), unix_ms());
     // By a thread of the node, which does not yield: others may wait for the flush.
     let copying = runtime.spawn_blocking(move || copy(parts)).await;
     let mut copied = copying.map_err(|_| Trouble::NotLeading)??;
     // The flush takes its time, in which the live state goes on.
     let noted_ms = moments.time_of(copied.milestone.revision).unwrap_or(copied.time_ms);
-    copied.time_ms = noted_ms.max(begun_ms).min(copied.time_ms);
+    copied.time_ms = noted_ms.max(started_ms).min(copied.time_ms);
     Ok(copied)
 }
 

@@ -203,7 +203,7 @@ fn begin_line(main: &Archive) -> Archive {
     let line = main.beside();
     tracing::warn!(
         cluster = main.cluster_id(),
-        line = line.cluster_id(),
+        timeline = line.cluster_id(),
         "the archive has a log that this cluster never had, as when a copy of a data folder was started elsewhere, or an older one was put back; this cluster begins another archive beside it"
     );
     line

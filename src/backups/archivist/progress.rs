@@ -15,7 +15,7 @@ use crate::members::status::ArchiverStatus;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How far the archive has come; shared by the archivist, which writes it, and all who tell of it.
-/// Nothing in it ever changes on a node without `backup_to`.
+/// Nothing in it ever changes on a node without `archive_url`.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     figures: Mutex<ArchiveFigures>,
@@ -84,7 +84,7 @@ impl ArchiveFigures {
         ArchiverStatus {
             resolved_target,
             error: error.or(stalled),
-            fault: self.fault.clone(),
+            blocking_error: self.fault.clone(),
             lag_ms: (self.last_shipped_ms > 0).then(|| self.lag_ms(self.last_shipped_ms, now_ms)),
             found_ms_ago: found.map(age),
             missing_ms_ago: missing.map(age),

@@ -150,7 +150,8 @@ fn users_roles_and_alarms_go_along_as_etcd_keeps_them() {
     let (_dir, store) = store();
     assert_eq!(exported_of(&store).auth().unwrap(), etcd::Auth::default());
     let text = str::to_owned;
-    let grant = |keys, right| AccessChange::GrantKeys { role: text("r"), grant: Grant { keys, right } };
+    let grant =
+        |keys, right| AccessChange::GrantKeys { role: text("r"), grant: Grant { keys, permission: right } };
     let grant_role = |user, role| AccessChange::GrantRole { user: text(user), role: text(role) };
     let changes = [
         AccessChange::AddUser { name: text(ROOT), hash: text("$2a$04$hash"), no_password: false },

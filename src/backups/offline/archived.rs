@@ -72,7 +72,7 @@ impl Archived {
     pub(super) fn open(location: &str, args: &SourceArgs) -> Result<Self, Failure> {
         let key = args.key_file.as_deref().map(Key::read).transpose();
         let key = key.map_err(|error| Failure::new("key_file", error))?;
-        let key = key.map(|key| key.unsealed_until(args.unsealed_until));
+        let key = key.map(|key| key.unsealed_until(args.unencrypted_until));
         let until = match (args.at, args.to_revision) {
             (Some(time_ms), _) => Until::Time(time_ms),
             (None, Some(revision)) => Until::Revision(revision),
@@ -87,7 +87,7 @@ impl Archived {
             archive,
             location: location.to_owned(),
             until,
-            unsealed_until_ms: args.unsealed_until,
+            unsealed_until_ms: args.unencrypted_until,
             runtime,
         })
     }

@@ -38,7 +38,7 @@ struct Candidate {
 pub(super) async fn choose(target: &Target, args: &SourceArgs, until: Until) -> Result<Archive, Failure> {
     let (location, clusters) = (target.location(), target.clusters().await.map_err(unusable)?);
     let Some(first) = clusters.first() else {
-        let hint = "name the target that the nodes have as --backup-to, or a single backup in that folder";
+        let hint = "name the target that the nodes have as --archive-url, or a single backup in that folder";
         return Err(unusable(format!("there is no archive in {location}")).hint(hint));
     };
     if let Some(named) = &args.cluster {
@@ -205,7 +205,7 @@ impl Candidate {
             self.end.revision
         );
         if let Ok(Some(check)) = self.archive.last_check().await
-            && check.failure.is_none()
+            && check.error.is_none()
         {
             let _ = write!(line, ", {} at its last test restore", counted(check.keys, "key"));
         }

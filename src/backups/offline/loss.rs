@@ -63,9 +63,9 @@ pub(super) fn risk_of(
 
 /// Returns whether the directory has, by its own account, every entry that its node has acknowledged.
 fn is_intact((data, holds): Directory<'_>) -> bool {
-    let is_refilling = data.belonging().is_none_or(|it| it.catches_up_to.is_some());
+    let is_refilling = data.belonging().is_none_or(|it| it.vote_after.is_some());
     let has_lost_log = Rebuilding::last(data)
-        .is_some_and(|note| note.lacks_log && note.stage != Stage::Done && note.concerns(data));
+        .is_some_and(|note| note.log_corrupt && note.stage != Stage::Repaired && note.concerns(data));
     holds.has_whole_log() && !is_refilling && !has_lost_log
 }
 

@@ -39,9 +39,9 @@ pub(super) fn source_of(archive: &ArchiveArgs, moment: Option<Moment>) -> Source
         to_revision,
         cluster: archive.cluster.clone(),
         key_file: archive.key_file.clone(),
-        unsealed_until: archive.unsealed_until,
+        unencrypted_until: archive.unencrypted_until,
         skip_hash_check: false,
-        is_only_read: true,
+        is_read_only: true,
         keep_revisions: false,
         running: archive.running.clone(),
     }

@@ -128,13 +128,13 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<Report, Failure> {
         lines.push(instead(risk).to_owned());
     }
     let mut json = json!({
-        "folders": all.iter().map(Left::json).collect::<Vec<_>>(),
+        "data_dirs": all.iter().map(Left::json).collect::<Vec<_>>(),
         "chosen": folder,
         "may_lack_writes": risk.is_some(),
-        "is_majority": is_majority,
+        "has_quorum": is_majority,
         "is_interrupted": interrupted.is_some(),
         "state_from": way.as_ref().map(name_of),
-        "last_of_all_logs": beyond.last().map(|last| LogPosition::from(last.log_id)),
+        "last_log_id": beyond.last().map(|last| LogPosition::from(last.log_id)),
         "recovered": args.yes,
     });
     if !args.yes {
@@ -196,7 +196,7 @@ pub(super) fn make_alone(folder: &Path, id: NodeId) -> Result<(), Failure> {
     let Plan { way, beyond, .. } = Plan::best(std::slice::from_ref(&left))?;
     let laid = left.lay(way, &beyond)?;
     let Recovered { revision, bumped, .. } = left.recover(laid, &beyond)?;
-    tracing::warn!(revision, goes_on_at = bumped, "this node left its cluster, and is a new one alone");
+    tracing::warn!(revision, bumped_revision = bumped, "this node left its cluster, and is a new one alone");
     for line in left.farewell() {
         tracing::warn!("{line}");
     }
@@ -245,7 +245,7 @@ fn finish_again(data: &DataDir, is_wanted: bool) -> Result<Report, Failure> {
     let folder = data.root().display().to_string();
     let mut lines = vec![format!("{folder} is recovered or restored already.")];
     lines.extend(next_steps(data.root(), data.node_id(), false, false));
-    Ok(Report { lines, json: json!({ "folders": [], "chosen": folder, "recovered": true }) })
+    Ok(Report { lines, json: json!({ "data_dirs": [], "chosen": folder, "recovered": true }) })
 }
 
 /// The folder that is taken, and how it comes by all that any folder has.
@@ -316,8 +316,8 @@ fn name_of(way: &Way) -> &'static str {
     match way {
         Way::Log => "log",
         Way::Copy(_) => "copy",
-        Way::Mended(_) => "mended_copy",
-        Way::Together(_) => "several_copies",
+        Way::Mended(_) => "repaired_copy",
+        Way::Together(_) => "merged_copies",
     }
 }
 
@@ -346,13 +346,13 @@ fn told(way: &Way, others: &[&Left]) -> String {
 impl Left {
     /// Whether it has all that its node ever confirmed.
     fn has_all(&self) -> bool {
-        self.holds.log == Part::Whole && self.belonging.catches_up_to.is_none()
+        self.holds.log == Part::Whole && self.belonging.vote_after.is_none()
     }
 
     /// Whether its node can simply start.
     fn is_sound(&self) -> bool {
         let note = Rebuilding::last(&self.data);
-        let is_noted = note.is_some_and(|note| note.stage != Stage::Done && note.concerns(&self.data));
+        let is_noted = note.is_some_and(|note| note.stage != Stage::Repaired && note.concerns(&self.data));
         self.has_all() && self.holds.state.damage().is_none() && !is_noted
     }
 
@@ -465,7 +465,7 @@ impl Left {
             );
         }
         lines.extend(holds.state.damage().map(|damage| format!("  its state is damaged ({damage})")));
-        if let Some(end) = belonging.catches_up_to {
+        if let Some(end) = belonging.vote_after {
             lines.push(format!("  it had lost its folder, and was to get everything back up to {end}"));
         }
         lines
@@ -515,9 +515,9 @@ impl Left {
             "revision": holds.revision,
             "members": members.collect::<Vec<_>>(),
             "has_log": holds.log == Part::Whole,
-            "log_damage": holds.log.damage(),
-            "state_damage": holds.state.damage(),
-            "catches_up_to": belonging.catches_up_to,
+            "log_corruption": holds.log.damage(),
+            "state_corruption": holds.state.damage(),
+            "vote_after": belonging.vote_after,
         })
     }
 }

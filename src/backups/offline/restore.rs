@@ -29,7 +29,7 @@ pub const HELP: &str = "Examples:
   kvorum restore --from s3://backups/kvorum --data-dir /var/lib/kvorum --at '2026-12-12 14:03'
   kvorum restore --from s3://backups/kvorum --at '10m ago' --dry-run    look, and keep nothing
 
-An archive is the target that nodes have as --backup-to: it has every moment. A dry run tells
+An archive is the target that nodes have as --archive-url: it has every moment. A dry run tells
 what would be lost, and proves the hashes of what it has read.
 
 It speaks to no node and touches no cluster: `kvorum serve --data-dir DIR` then starts the first
@@ -270,14 +270,14 @@ impl Restored {
             "revision": revision,
             "time_ms": origin.time_ms(*revision),
             "keys": keys,
-            "revisions_left_out": origin.newest() - revision,
-            "keys_left_out": keys_left_out,
+            "revisions_omitted": origin.newest() - revision,
+            "keys_omitted": keys_left_out,
             "bumped_revision": bumped,
-            "proven_changes": proven,
-            "proven_segments": made.map(|made| made.proven),
-            "asks_callers": asks_callers,
+            "verified_changes": proven,
+            "verified_segments": made.map(|made| made.proven),
+            "auth_enabled": asks_callers,
             "alarms": alarms.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "remarks": remarks,
+            "warnings": remarks,
             "dry_run": args.dry_run,
         })
     }

@@ -38,7 +38,7 @@ pub(super) struct SourceArgs {
     pub(super) key_file: Option<PathBuf>,
     /// Take what that archive has from before this time without a seal: it had no key until then
     #[arg(long, value_name = "TIME", value_parser = parse_moment, requires = "key_file")]
-    pub(super) unsealed_until: Option<u64>,
+    pub(super) unencrypted_until: Option<u64>,
     /// Take a snapshot of etcd whose checksum is missing or wrong: a copy of the file in its data folder, or
     /// one that `etcdutl hashkv` has written to
     #[arg(long)]
@@ -49,7 +49,7 @@ pub(super) struct SourceArgs {
     pub(super) keep_revisions: bool,
     /// Whether no data folder is made of it. A snapshot needs no checksum then.
     #[arg(skip)]
-    pub(super) is_only_read: bool,
+    pub(super) is_read_only: bool,
     /// The running cluster, if the keys come back into that.
     #[arg(skip)]
     pub(super) running: Option<String>,
@@ -72,7 +72,7 @@ impl SourceArgs {
         self.refuse_for_archives(from)?;
         let to_revision = self.to_revision;
         if !is_backup {
-            let checksum = match (self.skip_hash_check, self.is_only_read) {
+            let checksum = match (self.skip_hash_check, self.is_read_only) {
                 (true, _) => Checksum::Skipped,
                 (false, true) => Checksum::Optional,
                 (false, false) => Checksum::Needed,
@@ -106,7 +106,7 @@ impl SourceArgs {
         if self.at.is_some() {
             let message = format!("{file} is a single file, which knows no times but its own");
             let hint = "name a revision in place of the time (`restore` takes it as --to-revision; `kvorum \
-                        backup list` shows each backup's), or the archive that nodes have as --backup-to, \
+                        backup list` shows each backup's), or the archive that nodes have as --archive-url, \
                         which has every moment";
             return Err(unusable(message).hint(hint));
         }

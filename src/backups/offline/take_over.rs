@@ -5,7 +5,7 @@
 //! that they were restored alike: the digest is a part of the plan that the census compares.
 //!
 //! Revisions and history stay as they are, as they would under an etcd. The restored files are only read, so
-//! a start that was interrupted begins again; `refounds` in `IDENTITY` says that the state is whole.
+//! a start that was interrupted begins again; `force_new_cluster` in `IDENTITY` says that the state is whole.
 
 use kvorum_etcd_snapshot::Restored;
 

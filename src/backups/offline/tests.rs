@@ -133,7 +133,7 @@ fn a_backup_is_restored_to_its_end_or_to_an_earlier_revision() {
         let made = "revision 11, made 2030-01-01 03:00:07 UTC by node 2 of cluster 00000000000000ab";
         assert!(lines[0].contains(made), "{lines:?}");
         let left_out = json!({ "revisions": 11 - revision, "keys": left_out });
-        let told = json!({ "revisions": json["revisions_left_out"], "keys": json["keys_left_out"] });
+        let told = json!({ "revisions": json["revisions_omitted"], "keys": json["keys_omitted"] });
         assert_eq!((&json["revision"], &json["keys"], told), (&json!(revision), &json!(2), left_out));
 
         assert_eq!(names(&folder), ["IDENTITY", "LOCK", "state"]);
@@ -178,7 +178,7 @@ fn a_dry_run_proves_the_backup_and_leaves_nothing() {
     for more in [&["--data-dir", text(&folder)][..], &["--to-revision", "1"]] {
         let words = [&["--from", text(&file), "--dry-run"], more].concat();
         let Report { json, .. } = restored(&words).unwrap();
-        assert_eq!((&json["proven_changes"], &json["dry_run"]), (&json!(10), &json!(true)));
+        assert_eq!((&json["verified_changes"], &json["dry_run"]), (&json!(10), &json!(true)));
         assert_eq!(names(dir.path()), before);
     }
 }
@@ -298,8 +298,8 @@ fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
 
     let identity = fs::read(data.join("IDENTITY")).unwrap();
     let Report { json, .. } = recovered(&["--data-dir", text(&data)]).unwrap();
-    assert_eq!((&json["is_majority"], &json["may_lack_writes"]), (&json!(true), &json!(false)));
-    assert_eq!(json["folders"][0]["members"][0]["role"], "voter");
+    assert_eq!((&json["has_quorum"], &json["may_lack_writes"]), (&json!(true), &json!(false)));
+    assert_eq!(json["data_dirs"][0]["members"][0]["role"], "voter");
     assert_eq!(fs::read(data.join("IDENTITY")).unwrap(), identity, "it only looks");
 
     let begun = DataDir::open_stopped(&data).unwrap();
@@ -340,9 +340,9 @@ fn a_recovered_node_leads_a_new_cluster_however_often_it_was_interrupted() {
 }
 
 /// Makes the folder of a member of a cluster of two, whose log has so many entries.
-fn make_member(folder: &Path, id: NodeId, length: u64, catches_up_to: Option<LogPosition>) {
+fn make_member(folder: &Path, id: NodeId, length: u64, vote_after: Option<LogPosition>) {
     let data = DataDir::open(folder, id).unwrap();
-    data.join(ClusterId(7), catches_up_to).unwrap();
+    data.join(ClusterId(7), vote_after).unwrap();
     let entry = |index| {
         let members = [1, 2].map(|id| (id, Member { addr: format!("10.0.0.{id}:21001") }));
         let membership = Membership::new(vec![[1, 2].into()], BTreeMap::from(members)).unwrap();
@@ -367,7 +367,7 @@ fn the_folder_with_the_longest_log_is_taken_even_if_its_node_was_still_catching_
     let words = ["--data-dir", text(&folders[0]), "--data-dir", text(&folders[1])];
     let Report { json, .. } = recovered(&words).unwrap();
     assert_eq!(json["chosen"], text(&folders[1]));
-    assert_eq!(json["folders"][1]["last"], json!({ "term": 1, "index": 7 }));
+    assert_eq!(json["data_dirs"][1]["last"], json!({ "term": 1, "index": 7 }));
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn tested(node: &Node, is_wanted: impl Fn(&Check) -> bool) -> Check {
     loop {
         let has_begun = node.run(tester.test()).unwrap();
         assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0, "nothing is left of it");
-        let check = tester.surveys.latest().last_check.filter(|_| has_begun);
+        let check = tester.surveys.latest().last_test_restore.filter(|_| has_begun);
         if let Some(check) = check.clone().filter(&is_wanted) {
             return check;
         }
@@ -54,13 +54,13 @@ fn an_archive_is_proven_until_a_segment_is_damaged_which_is_then_named() {
     for (keys, key) in [(1, "a"), (2, "b")] {
         node.run(node.anyone().write(Command::put(key, "v"))).unwrap();
         let check = tested(&node, |check| check.keys == keys);
-        assert_eq!((check.node_id, check.failure), (1, None));
+        assert_eq!((check.node_id, check.error), (1, None));
         assert_eq!(check.end.map(|end| end.revision), Some(node.replica.service.revision()));
     }
     let status = node.run(node.anyone().backup_status()).unwrap();
     assert_eq!(status.target.as_deref(), folder.path().to_str());
     assert!(status.bases > 0 && status.segments > 0 && status.bytes > 0 && !status.windows.is_empty());
-    assert_eq!(status.last_check.map(|check| (check.keys, check.failure)), Some((2, None)));
+    assert_eq!(status.last_test_restore.map(|check| (check.keys, check.error)), Some((2, None)));
 
     let log = folder.path().join(status.cluster_id.unwrap()).join("log");
     let mut damaged = Vec::new();
@@ -72,10 +72,10 @@ fn an_archive_is_proven_until_a_segment_is_damaged_which_is_then_named() {
         fs::write(&path, bytes).unwrap();
         damaged.push(path.file_name().unwrap().to_str().unwrap().to_owned());
     }
-    let failure = tested(&node, |check| check.failure.is_some()).failure.unwrap();
+    let failure = tested(&node, |check| check.error.is_some()).error.unwrap();
     assert!(damaged.iter().any(|name| failure.contains(name)), "{failure}");
     let status = node.run(node.anyone().backup_status()).unwrap();
-    assert_eq!(status.last_check.and_then(|check| check.failure), Some(failure));
+    assert_eq!(status.last_test_restore.and_then(|check| check.error), Some(failure));
 }
 
 #[test]

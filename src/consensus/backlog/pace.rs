@@ -35,7 +35,7 @@ pub(crate) struct Pace {
 /// The last period that has ended, as seen from its end.
 #[derive(Default)]
 struct Period {
-    ended_ms: u64,
+    finished_ms: u64,
     answered: u64,
     leaders: u64,
     fewest: usize,
@@ -86,10 +86,10 @@ impl Pace {
         }
         let answered = self.answered.load(Ordering::Relaxed);
         let fewest = self.fewest.swap(ahead, Ordering::Relaxed).min(ahead);
-        let took_us = (now_ms - last.ended_ms) * 1_000;
+        let took_us = (now_ms - last.finished_ms) * 1_000;
         let each_us = took_us.checked_div(answered - last.answered).unwrap_or(0);
         let now = Period {
-            ended_ms: now_ms,
+            finished_ms: now_ms,
             answered,
             leaders,
             fewest,

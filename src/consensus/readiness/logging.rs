@@ -95,7 +95,7 @@ fn misplaced(membership: &StoredMembership, node: NodeId, advertised: &str) -> O
     }
     Some(format!(
         "the cluster calls this node at {known}, and it was started at {advertised}; unless the first leads \
-         here too, no other node reaches this one: start it at {known}, or move it with `kvorum member move \
+         here too, no other node reaches this one: start it at {known}, or move it with `kvorum member update \
          {node} {advertised}` or `etcdctl member update {node:x} --peer-urls=http://{advertised}`, unless \
          that is done already"
     ))
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(misplaced(&members, 1, "10.0.0.1:21001"), None);
         let advice = misplaced(&members, 1, "10.0.0.9:21001").unwrap();
         assert!(advice.contains("start it at 10.0.0.1:21001"), "{advice}");
-        assert!(advice.contains("`kvorum member move 1 10.0.0.9:21001`"), "{advice}");
+        assert!(advice.contains("`kvorum member update 1 10.0.0.9:21001`"), "{advice}");
         assert_eq!(misplaced(&members, 4, "10.0.0.4:21001"), None, "it is no member");
     }
 }

@@ -77,13 +77,15 @@ impl Rates {
 impl Limit {
     /// The bucket that a call takes its token from, if it counts.
     fn bucket(&self, calls: CallKind, asker: Asker<'_>) -> Option<&AtomicU64> {
-        if self.of.calls.is_some_and(|counted| counted != calls) {
+        if self.of.class.is_some_and(|counted| counted != calls) {
             return None;
         }
         match asker.author {
             Author::User { name, at: _ } if self.of.user == *name => self.buckets.first(),
-            Author::User { .. } | Author::Anyone if self.of.user == EACH => asker.holder.cell(&self.buckets),
-            Author::User { .. } | Author::Anyone | Author::Operator => None,
+            Author::User { .. } | Author::Anonymous if self.of.user == EACH => {
+                asker.holder.cell(&self.buckets)
+            }
+            Author::User { .. } | Author::Anonymous | Author::Operator => None,
         }
     }
 }
@@ -109,7 +111,7 @@ mod tests {
     #[test]
     fn a_user_has_as_many_calls_as_its_limit_says_and_others_have_theirs() {
         let begun = Instant::now();
-        let limits = ["user=ci,calls=writes,per_second=100", "user=ci,per_second=150"].map(limit);
+        let limits = ["user=ci,class=writes,per_second=100", "user=ci,per_second=150"].map(limit);
         let rates = Rates::new(&limits, begun);
         let (ci, other) = (user("ci"), user("other"));
         let take = |calls, millis| rates.take(calls, asker(&ci, 1), begun + Duration::from_millis(millis));
@@ -136,8 +138,8 @@ mod tests {
         let begun = Instant::now();
         let rates = Rates::new(&[limit("user=*,per_second=1")], begun);
         for last in [1, 2] {
-            rates.take(CallKind::Reads, asker(&Author::Anyone, last), begun).unwrap();
-            assert!(rates.take(CallKind::Ranges, asker(&Author::Anyone, last), begun).is_err());
+            rates.take(CallKind::Reads, asker(&Author::Anonymous, last), begun).unwrap();
+            assert!(rates.take(CallKind::Ranges, asker(&Author::Anonymous, last), begun).is_err());
             rates.take(CallKind::Ranges, asker(&Author::Operator, last), begun).unwrap();
         }
     }

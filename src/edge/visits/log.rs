@@ -254,8 +254,8 @@ impl Desk {
             put(text, ",\"login\":", login);
         }
         put(text, ",\"from\":", &line.from);
-        put(text, ",\"front\":", line.front);
-        put(text, ",\"call\":", &line.call);
+        put(text, ",\"api\":", line.front);
+        put(text, ",\"method\":", &line.call);
         put(text, ",\"keys\":", &line.touched);
         if line.has_more_keys {
             put(text, ",\"has_more_keys\":", &true);
@@ -354,7 +354,7 @@ impl Keys {
 impl Serialize for Touched {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_map(None)?;
-        fields.serialize_entry("right", self.right)?;
+        fields.serialize_entry("permission", self.right)?;
         match &self.keys {
             Keys::OfLease(lease) => fields.serialize_entry("lease", lease)?,
             Keys::Range(start, end) => {
@@ -409,7 +409,7 @@ impl Line {
                 self.user = Some(name.clone());
             }
             Some(Author::Operator) => self.is_operator = true,
-            Some(Author::User { .. } | Author::Anyone) | None => {}
+            Some(Author::User { .. } | Author::Anonymous) | None => {}
         }
     }
 }

@@ -83,17 +83,17 @@ fn a_line_says_who_asked_for_which_keys_and_what_came_of_it_and_no_value() {
     login.note_login("eve");
     login.end("InvalidArgument");
 
-    let common = json!({ "from": "10.0.0.7:50000", "front": "grpc", "call": "/etcdserverpb.KV/Put" });
+    let common = json!({ "from": "10.0.0.7:50000", "api": "grpc", "method": "/etcdserverpb.KV/Put" });
     let with = |more: Value| {
         let mut line = common.clone();
         line.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         line
     };
     let keys = json!([
-        { "right": "write", "key": "k" },
-        { "right": "write", "lease": 7 },
-        { "right": "write", "key_base64": "/w==" },
-        { "right": "write", "key": "m", "range_end": "\0" },
+        { "permission": "write", "key": "k" },
+        { "permission": "write", "lease": 7 },
+        { "permission": "write", "key_base64": "/w==" },
+        { "permission": "write", "key": "m", "range_end": "\0" },
     ]);
     assert_eq!(
         log.lines(),
@@ -114,7 +114,7 @@ fn what_a_stream_asks_for_is_told_at_once() {
     visit.note_opened(Some(&user("bob")), Request::Read(&keys), "OK");
     let lines = log.lines();
     assert_eq!((lines.len(), &lines[0]["is_open"], &lines[0]["outcome"]), (1, &json!(true), &json!("OK")));
-    assert_eq!(lines[0]["keys"], json!([{ "right": "read", "key": "a", "range_end": "b" }]));
+    assert_eq!(lines[0]["keys"], json!([{ "permission": "read", "key": "a", "range_end": "b" }]));
     drop(visit);
     assert_eq!(log.lines().len(), 2);
 }
@@ -171,7 +171,7 @@ fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
     let _others = [
         asks(GRPC, &user("eve")).unwrap(),
         asks(GRPC, &Author::Operator).unwrap(),
-        asks(GRPC, &Author::Anyone).unwrap(),
+        asks(GRPC, &Author::Anonymous).unwrap(),
         asks(STREAM, &bob).unwrap(),
     ];
     let other = {
@@ -188,7 +188,7 @@ fn a_user_has_so_many_requests_in_flight_and_keeps_nobody_else_out() {
     let mut figures = Figures::default();
     refusals.figures(&mut figures);
     let text = figures.encode(crate::metrics::Form::Classic);
-    assert!(text.contains("reason=\"user\"} 2\n"), "{text}");
+    assert!(text.contains("reason=\"user_inflight\"} 2\n"), "{text}");
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn the_bytes_of_a_users_requests_and_answers_have_a_bound() {
     let answers = second.inflight().unwrap();
     assert!(answers.hold_answer(60_000).is_none());
     let refused = |bytes| second.no_room(bytes).map(|error| error.code());
-    assert_eq!((refused(60_000), refused(100_001)), (Some("user_overloaded"), Some("answer_too_large")));
+    assert_eq!((refused(60_000), refused(100_001)), (Some("throttled"), Some("response_too_large")));
     let answer = answers.hold_answer(30_000).unwrap();
     drop((first, second));
     assert_eq!(all.held(), 30_000, "until it has left");

@@ -31,7 +31,7 @@ fn permission(grant: &Grant) -> Permission {
         KeyRange::From(_) => Bytes::from_static(b"\0"),
         KeyRange::Between { end, .. } => end.clone(),
     };
-    let kind = match grant.right {
+    let kind = match grant.permission {
         Right::Read => Type::Read,
         Right::Write => Type::Write,
         Right::ReadWrite => Type::Readwrite,
@@ -204,7 +204,7 @@ impl Auth for Services {
                 return Err(Status::invalid_argument("etcdserver: the type of the permission is not known"));
             }
         };
-        let grant = Grant { keys: KeyRange::named(key, range_end), right };
+        let grant = Grant { keys: KeyRange::named(key, range_end), permission: right };
         change_access(&self.context, &request, AccessChange::GrantKeys { role, grant }).await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header: Some(self.context.header_now()) }))
     }

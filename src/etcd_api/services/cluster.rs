@@ -162,7 +162,7 @@ fn refused(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
         member_not_found()
     } else if let Error::Invalid(_) = error {
         invalid()
-    } else if let Error::Conflict { code: "unreachable_majority", .. } = error {
+    } else if let Error::Conflict { code: "no_quorum", .. } = error {
         not_enough_started()
     } else {
         status::of(error)
@@ -255,7 +255,7 @@ impl Cluster for Services {
         let updated = if known.is_awaited() {
             caller.await_elsewhere(id, peer_ur_ls.first().map_or("", |url| url.trim())).await
         } else {
-            caller.move_member(id, addr).await.map(drop)
+            caller.update_member(id, addr).await.map(drop)
         };
         updated.map_err(|error| refused(&error, bad_urls))?;
         let members = caller.member_list(Consistency::Linearizable).await?;
@@ -367,7 +367,7 @@ mod tests {
             told(Error::Invalid("node 7 is a voter already".to_owned())),
             (tonic::Code::FailedPrecondition, "etcdserver: can only promote a learner member".to_owned())
         );
-        let lost = Error::Conflict { code: "unreachable_majority", message: "start them".to_owned() };
+        let lost = Error::Conflict { code: "no_quorum", message: "start them".to_owned() };
         assert_eq!(
             told(lost),
             (

@@ -90,14 +90,14 @@ fn of_access(refusal: AccessRefusal, error: &Error) -> Status {
         AccessRefusal::RoleNotGranted => {
             (Code::FailedPrecondition, "etcdserver: role is not granted to the user")
         }
-        AccessRefusal::RightNotGranted => {
+        AccessRefusal::PermissionNotGranted => {
             (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
         }
         AccessRefusal::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
         AccessRefusal::NoRootRole => {
             (Code::FailedPrecondition, "etcdserver: root user does not have root role")
         }
-        AccessRefusal::RootStays | AccessRefusal::BuiltIn | AccessRefusal::NoKeys => {
+        AccessRefusal::RootRequired | AccessRefusal::BuiltIn | AccessRefusal::NoKeys => {
             (Code::InvalidArgument, "etcdserver: invalid auth management")
         }
         AccessRefusal::TooMany => return ours(Code::ResourceExhausted, error),

@@ -542,7 +542,7 @@ fn all_ranges_of_a_transaction_share_one_room() {
     let whole = session.run(&txn, true, &mut Room::of(room_of(42)), ANY).unwrap().unwrap();
     assert_eq!(found_by_ranges(&whole), read(PLENTY));
     let cut = session.run(&txn, true, &mut Room::of(room_of(42) - 1), ANY).unwrap();
-    assert_eq!(cut, Err(Rejection::AnswerForgotten { revision: 21 }));
+    assert_eq!(cut, Err(Rejection::ResponseUnavailable { revision: 21 }));
 }
 
 #[test]
@@ -576,7 +576,7 @@ fn what_is_replaced_and_removed_shares_the_room_and_the_change_happens_all_the_s
 
     let mut session = store.begin();
     let cut = session.run(&txn, true, &mut Room::of(room_of(20) - 1), ANY).unwrap();
-    assert_eq!(cut, Err(Rejection::AnswerForgotten { revision: 22 }));
+    assert_eq!(cut, Err(Rejection::ResponseUnavailable { revision: 22 }));
     session.commit().unwrap();
     let (_, left) =
         store.read(&RangeRequest::of(KeyRange::all()), &mut Room::of(PLENTY), &Meter::unlimited()).unwrap();

@@ -140,7 +140,7 @@ fn management_needs_the_secret_and_data_does_not() {
     ] {
         for headers in [&[][..], &[("Authorization", "Bearer wrong")], &[("Authorization", "Basic s3cret")]] {
             let answer = t.call_with(method, path, headers, "");
-            answer.error(401, "unauthorized");
+            answer.error(401, "invalid_cluster_secret");
             assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
         }
     }

@@ -1,4 +1,4 @@
-//! `GET /v1/history/{key}`, `GET /v1/changes` and `GET /v1/moments`.
+//! `GET /v1/history/{key}`, `GET /v1/changes` and `GET /v1/revision`.
 
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ fn the_versions_of_a_key_are_told_from_the_newest_one_back() {
 fn times_lead_to_revisions_and_back_once_they_are_noted() {
     let t = Fixture::new();
     t.put(b"k", b"v");
-    let moment = |query: &str| t.call("GET", &format!("/v1/moments?{query}"), "").json();
+    let moment = |query: &str| t.call("GET", &format!("/v1/revision?{query}"), "").json();
     // Far ahead, so that it is the last one.
     eventually(|| moment("at=99999999999999")["revision"] == 2);
     let before = moment("at=1");
@@ -67,7 +67,7 @@ fn times_lead_to_revisions_and_back_once_they_are_noted() {
     let versions = t.call("GET", "/v1/history/k", "").json();
     assert_eq!(versions["versions"][0]["time_ms"], time_ms);
     for query in ["", "at=1&revision=1", "at=soon"] {
-        t.call("GET", &format!("/v1/moments?{query}"), "").error(400, "invalid_request");
+        t.call("GET", &format!("/v1/revision?{query}"), "").error(400, "invalid_request");
     }
 }
 

@@ -53,9 +53,12 @@ fn requests_beyond_the_bound_are_refused_at_once_and_status_calls_are_not() {
         let answer = t.call(method, path, body);
         answer.error(429, "overloaded");
         assert_eq!(answer.header("retry-after"), Some("1"), "{path}");
-        assert_eq!(answer.json()["error"]["details"]["bound"], "requests", "{path}");
+        assert_eq!(answer.json()["error"]["details"]["limit"], "inflight_requests", "{path}");
     }
-    assert_eq!(t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="requests"}"#), 14);
+    assert_eq!(
+        t.figure(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_requests"}"#),
+        14
+    );
     // Others live by these.
     for (method, path, status) in [
         ("DELETE", "/v1/kv/k", 200),
@@ -98,7 +101,7 @@ fn bodies_beyond_the_bound_are_refused_before_they_are_read() {
     chunked.send(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3e9\r\n");
     chunked.send(&[b'v'; 1001]);
     chunked.answer(false).unwrap().error(429, "overloaded");
-    assert_eq!(t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="memory"}"#), 2);
+    assert_eq!(t.figure(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#), 2);
     assert_eq!(t.revision(), 1);
     assert_eq!(t.call("PUT", "/v1/kv/k", &"v".repeat(1000)).status, 201, "nothing stayed counted");
 }

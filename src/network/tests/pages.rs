@@ -23,7 +23,7 @@ fn foreign_pages_and_unknown_hosts_change_nothing() {
     ] {
         for foreign in [("Origin", "http://evil.example"), ("Sec-Fetch-Site", "cross-site")] {
             let answer = t.call_with(method, path, &[FORM, foreign], body);
-            answer.error(403, "foreign_origin");
+            answer.error(403, "origin_not_allowed");
         }
         if path != "/append" {
             // The last of two hosts would count, so the request is written by hand.
@@ -58,10 +58,10 @@ fn pages_that_may_call_are_told_so() {
     assert_eq!((answer.status, answer.header("access-control-allow-origin")), (201, Some(page.1)));
     assert!(answer.header("access-control-expose-headers").unwrap().contains("ETag"));
     t.call_with("PUT", "/v1/kv/k", &[("Origin", "https://other.example.com")], "v")
-        .error(403, "foreign_origin");
+        .error(403, "origin_not_allowed");
     // None may speak as a node, however it writes the path.
     for path in ["/append", "/%61ppend"] {
-        t.call_with("POST", path, &[page], "{}").error(403, "foreign_origin");
+        t.call_with("POST", path, &[page], "{}").error(403, "origin_not_allowed");
     }
 }
 

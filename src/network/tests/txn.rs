@@ -351,11 +351,11 @@ fn an_answer_that_is_too_much_never_hides_that_something_was_written() {
     let reading = r#"{"then":[{"get":{"prefix":""}}]}"#;
     t.call("POST", "/v1/txn", reading).error(429, "overloaded");
     let removing = r#"{"then":[{"delete":{"prefix":"","previous":true}}]}"#;
-    let details = t.call("POST", "/v1/txn", removing).error(409, "answer_lost");
+    let details = t.call("POST", "/v1/txn", removing).error(409, "response_unavailable");
     assert_eq!(details, json!({"revision": 5}));
     assert_eq!(t.value(b"a"), None);
     assert_eq!(
-        t.figure(r#"kvorum_calls_refused_total{calls="requests",reason="memory"}"#),
+        t.figure(r#"kvorum_requests_rejected_total{class="requests",reason="inflight_bytes"}"#),
         1,
         "the read alone"
     );

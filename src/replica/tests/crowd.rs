@@ -79,14 +79,14 @@ fn a_greedy_client_is_refused_and_a_modest_one_never() {
 
 #[test]
 fn a_limit_of_rate_holds_back_those_calls_of_each_caller_and_no_others() {
-    let writes = RateLimit { user: "*".to_owned(), calls: Some(CallKind::Writes), per_second: 1 };
+    let writes = RateLimit { user: "*".to_owned(), class: Some(CallKind::Writes), per_second: 1 };
     let node = Node::start_alone(NOWHERE, |config| config.limits.rates = vec![writes]);
     let write = |caller: &Caller| node.run(caller.write(Command::put("k", "v")));
     for caller in [from(&node, 1), from(&node, 2)] {
         write(&caller).unwrap();
         // A busy machine may take a second for a write, but not for each of many.
         let refusal = (0..100).find_map(|_| write(&caller).err()).unwrap();
-        assert_eq!(refusal.code(), "user_overloaded");
+        assert_eq!(refusal.code(), "throttled");
         let all = RangeRequest::of(KeyRange::all());
         node.run(caller.read(all, Consistency::Linearizable)).unwrap();
         let gone = node.run(caller.lease_revoke(7)).unwrap_err();

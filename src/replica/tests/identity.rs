@@ -33,7 +33,7 @@ pub(super) fn guarded(change: impl FnOnce(&mut Config)) -> Node {
         AccessChange::AddRole { name: text("b") },
         AccessChange::GrantKeys {
             role: text("b"),
-            grant: Grant { keys: KeyRange::One("b".into()), right: Right::ReadWrite },
+            grant: Grant { keys: KeyRange::One("b".into()), permission: Right::ReadWrite },
         },
         grant_role("bob", "b"),
         grant_role("prom", MONITORING),
@@ -281,7 +281,7 @@ fn a_password_is_waited_for_beyond_the_time_of_a_request_and_no_longer_than_its_
 fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
     let node = guarded(|_| {});
     let [root, bob] = [ROOT, "bob"].map(|name| with_names(&node, &[name], None));
-    let grant = Grant { keys: KeyRange::prefix("b/"), right: Right::Read };
+    let grant = Grant { keys: KeyRange::prefix("b/"), permission: Right::Read };
     node.run(root.change_access(AccessChange::GrantKeys { role: "b".to_owned(), grant })).unwrap();
     for key in ["a/1", "b/1/x", "b/2"] {
         put(&node, &root, key).unwrap();
@@ -307,7 +307,7 @@ fn the_load_is_told_of_prefixes_that_the_caller_may_read() {
 #[test]
 fn members_are_proven_by_a_secret_or_an_authority_unless_that_is_optional() {
     let node = alone();
-    assert!(!node.run(node.anyone().status()).unwrap().members_are_proven);
+    assert!(!node.run(node.anyone().status()).unwrap().peers_authenticated);
     // The secret and the authority, each absent, optional or demanded.
     for (secret, authority, is_proven) in [
         (Some(true), None, true),

@@ -24,7 +24,7 @@ fn refilled_node_rejects_local_reads_until_it_has_applied_its_log() {
     append(0..3, 1);
     assert!(matches!(read(), Err(Error::Unavailable { .. })), "the log lacks an entry");
     append(3..4, 2);
-    eventually(|| local.data.belonging().unwrap().catches_up_to.is_none());
+    eventually(|| local.data.belonging().unwrap().vote_after.is_none());
     assert!(matches!(read(), Err(Error::Unavailable { .. })), "the state machine lacks an entry");
     append(4..4, 3);
     read().unwrap();

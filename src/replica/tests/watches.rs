@@ -15,7 +15,7 @@ fn key(name: &'static str) -> WatchRequest {
 fn progress_follows_the_cancellation_of_a_watcher_whose_events_are_withheld() {
     let node = guarded(|_| {});
     let root = with_names(&node, &[ROOT], None);
-    let grant = Grant { keys: KeyRange::One("c".into()), right: Right::ReadWrite };
+    let grant = Grant { keys: KeyRange::One("c".into()), permission: Right::ReadWrite };
     for change in [
         AccessChange::AddRole { name: "c".to_owned() },
         AccessChange::GrantKeys { role: "c".to_owned(), grant },

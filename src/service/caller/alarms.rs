@@ -35,7 +35,7 @@ impl Caller {
         for kind in own.into_iter().chain([kind]) {
             // Each command needs its own idempotency key. No client can send one with a NUL byte.
             let idempotency = self.idempotency.as_deref().filter(|_| Some(kind) == own).map(|given| {
-                Idempotency { token: [given.token.as_ref(), b"\0"].concat().into(), ..given.clone() }
+                Idempotency { key: [given.key.as_ref(), b"\0"].concat().into(), ..given.clone() }
             });
             let command = Command { idempotency, ..Command::of(Write::Alarm { kind, member, raised }) };
             let outcome = self.write(command).await?;

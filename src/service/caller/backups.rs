@@ -45,15 +45,15 @@ impl Caller {
         };
         let (mut status, round) = tokio::join!(service.backups.backup_status(self.patience()), checking);
         let Round { check, leader, .. } = round?;
-        // Also on a node without `backup_to`: it cannot know what the unreachable members have.
+        // Also on a node without `archive_url`: it cannot know what the unreachable members have.
         let no_leader = leader.is_none().then(|| {
             let id = service.node.id();
             let doubt =
-                if status.target.is_none() { " or learn whether other nodes have backup_to" } else { "" };
+                if status.target.is_none() { " or learn whether other nodes have archive_url" } else { "" };
             format!("only the leader archives, and node {id} cannot reach one{doubt}; see `kvorum status`")
         });
-        let fault = check.backup_faults.first().map(|it| format!("node {}: {}", it.node_id, it.message));
-        status.fault = status.fault.or(fault);
+        let fault = check.backup_errors.first().map(|it| format!("node {}: {}", it.node_id, it.message));
+        status.blocking_error = status.blocking_error.or(fault);
         (status.stopped, status.mismatches) = (check.backup_stopped.or(no_leader), check.mismatches);
         Ok(status)
     }

@@ -110,13 +110,13 @@ impl Caller {
     ///
     /// # Errors
     /// When it is no member, the address is another member's or not a peer port, or another member is moving.
-    pub async fn move_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
+    pub async fn update_member(&self, id: NodeId, addr: String) -> Result<Option<String>, Error> {
         let _place = self.may_change_members().await?;
         self.service.members.require_present_quorum().await?;
         self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
         let (members, wanted) = (&self.service.members, MemberMove { id, addr });
         if let Some(change) = members.plan_move(&wanted)? {
-            if matches!(change, MemberChange::Move { next: Some(_), .. }) {
+            if matches!(change, MemberChange::UpdateAddress { next: Some(_), .. }) {
                 members.reject_wrong_port(&wanted.addr).await?;
             }
             self.write_card(change).await?;
@@ -288,7 +288,7 @@ impl Caller {
         self.service.members.require_own_addr().await?;
         self.service.members.require_present_quorum().await?;
         let card = MemberCard { peer_urls, will_vote: Some(votes), ..MemberCard::default() };
-        self.write_card(MemberChange::Write { id, card: card.clone() }).await?;
+        self.write_card(MemberChange::Write { id, attributes: card.clone() }).await?;
         tracing::info!(node = id, url, "a member is awaited; it is taken in once it runs");
         Ok((id, card))
     }
@@ -301,7 +301,7 @@ impl Caller {
         let _place = self.may_change_members().await?;
         let card = self.awaited(id)?;
         let peer_urls = vec![url.to_owned()];
-        self.write_card(MemberChange::Write { id, card: MemberCard { peer_urls, ..card } }).await
+        self.write_card(MemberChange::Write { id, attributes: MemberCard { peer_urls, ..card } }).await
     }
 
     /// Awaits the member `id` no longer.

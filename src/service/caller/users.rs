@@ -29,7 +29,7 @@ impl Caller {
         let rules = self.service.node.store.rules_now();
         let only = match self.ask(Request::Look).await? {
             Author::User { name, at: _ } if !rules.user(&name)?.roles.contains(ROOT) => Some(name),
-            Author::User { .. } | Author::Operator | Author::Anyone => None,
+            Author::User { .. } | Author::Operator | Author::Anonymous => None,
         };
         Ok(SeenRules { rules, only })
     }
@@ -110,7 +110,7 @@ impl Caller {
         let by = match self.begin_write(&command).await? {
             Author::User { name, at: _ } => format!("user {name:?}"),
             Author::Operator => "an operator".to_owned(),
-            Author::Anyone => "anybody".to_owned(),
+            Author::Anonymous => "anonymous".to_owned(),
         };
         let from =
             self.from.map_or_else(|| "this machine".to_owned(), |from| from.ip().to_canonical().to_string());

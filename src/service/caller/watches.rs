@@ -73,7 +73,7 @@ impl Watches {
         let author = self.caller.begin_watch(&request.keys).await?;
         let _place = self.caller.enter(CallKind::Watches, &author)?;
         // While authentication is off every caller is anonymous, which must not replace a known user.
-        if self.author.is_none() || !matches!(author, Author::Anyone) {
+        if self.author.is_none() || !matches!(author, Author::Anonymous) {
             self.author = Some(author);
         }
         let created = self.session.create(request);

@@ -33,7 +33,7 @@ impl Caller {
         }
         let ttl =
             u64::try_from(self.service.node.config.serving.idempotency_ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(Idempotency { token, proposed_at_ms: 0, expires_at_ms: ttl, stamp: None })
+        Ok(Idempotency { key: token, proposed_at_ms: 0, expires_at_ms: ttl, stamp: None })
     }
 
     /// Parses the idempotency key and the stamp of a request, of which either may be absent.
@@ -105,7 +105,7 @@ impl Caller {
         match self.service.write(&command, self.deadline()).await {
             // This node did not know yet that callers are asked who they are.
             Err(Error::Access(AccessRefusal::Anonymous))
-                if author == Author::Anyone && self.has_shown_something() =>
+                if author == Author::Anonymous && self.has_shown_something() =>
             {
                 self.service.consensus.wait_for(Consistency::Linearizable, self.deadline()).await?;
                 let author = self.begin_write(&command).await?;

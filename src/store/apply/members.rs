@@ -47,9 +47,9 @@ pub(super) fn change(
 ) -> Result<OutcomeResult, StorageError> {
     let mut cards = decode(session.dedup_get(CARDS)?)?;
     match change {
-        MemberChange::Write { id, card } => drop(cards.insert(*id, card.clone())),
+        MemberChange::Write { id, attributes: card } => drop(cards.insert(*id, card.clone())),
         MemberChange::Remove { id } => drop(cards.remove(id)),
-        MemberChange::Move { expected, next } => {
+        MemberChange::UpdateAddress { expected, next } => {
             if decode_move(session.dedup_get(MOVE)?)? == *expected {
                 session.dedup_put(Bytes::from_static(MOVE), versioned(VERSION, next).into());
             }

@@ -130,7 +130,7 @@ const MISMATCH: OutcomeResult = OutcomeResult::Rejected(Rejection::IdempotencyMi
 /// The command under a token that was proposed at `now` and lives for `lifetime`.
 fn once(token: &'static str, now: u64, lifetime: u64, command: Command) -> Command {
     let idempotency = Idempotency {
-        token: token.into(),
+        key: token.into(),
         proposed_at_ms: now,
         expires_at_ms: now.saturating_add(lifetime),
         stamp: None,
@@ -368,7 +368,7 @@ fn expired_tokens_are_cleared_in_the_order_of_expiry_a_few_at_a_time() {
     let name = |number: u64| format!("token {number}").into_bytes();
     let command = |number: u64, now: u64| Command {
         idempotency: Some(Idempotency {
-            token: name(number).into(),
+            key: name(number).into(),
             proposed_at_ms: now,
             expires_at_ms: now + 1 + number % 7,
             stamp: None,

@@ -62,11 +62,11 @@ pub(super) fn carry_out_once(
     let expires_at = book.clock.saturating_add(lifetime);
 
     let fingerprint = context.proposal.fingerprint();
-    let name = Bytes::from([&[TOKEN], idempotency.token.as_ref()].concat());
+    let name = Bytes::from([&[TOKEN], idempotency.key.as_ref()].concat());
     if let Some(stored) = session.dedup_get(&name)? {
         let known =
             Token::decode(stored).map_err(|source| corrupt("a remembered idempotency key", source))?;
-        let key = expiry_key(known.expires_at, &idempotency.token);
+        let key = expiry_key(known.expires_at, &idempotency.key);
         if known.expires_at > book.clock {
             if let Some((stamp, last_use)) = idempotency.stamp.zip(last_use)
                 && !is_used_after(session, &key, stamp)?
@@ -75,7 +75,7 @@ pub(super) fn carry_out_once(
                 // now: if it were forgotten sooner, the horizon would overtake other clients' fresh stamps.
                 let expires_at = expires_at.max(known.expires_at);
                 session.dedup_delete(key);
-                session.dedup_put(expiry_key(expires_at, &idempotency.token), last_use);
+                session.dedup_put(expiry_key(expires_at, &idempotency.key), last_use);
                 session.dedup_put(
                     name,
                     Token { expires_at, outcome: known.outcome.clone(), ..known }.encode().into(),
@@ -90,7 +90,7 @@ pub(super) fn carry_out_once(
         }
         // Whole, also if nothing is remembered in its place.
         let last_use = session.dedup_get(&key)?.unwrap_or_default();
-        let (expires_at, token) = (known.expires_at, idempotency.token.clone());
+        let (expires_at, token) = (known.expires_at, idempotency.key.clone());
         book.forget(session, Expiry { key, expires_at, token, last_use })?;
     }
     if let Some(stamp) = idempotency.stamp
@@ -121,12 +121,12 @@ pub(super) fn carry_out_once(
     let kept = if is_small {
         outcome.clone()
     } else {
-        let rejection = Rejection::AnswerForgotten { revision: outcome.revision };
+        let rejection = Rejection::ResponseUnavailable { revision: outcome.revision };
         Outcome { revision: outcome.revision, result: OutcomeResult::Rejected(rejection) }
     };
     let token = Token { fingerprint, expires_at, outcome: kept };
     session.dedup_put(name, token.encode().into());
-    session.dedup_put(expiry_key(expires_at, &idempotency.token), last_use.unwrap_or_default());
+    session.dedup_put(expiry_key(expires_at, &idempotency.key), last_use.unwrap_or_default());
     book.count += 1;
     book.save(session);
     Ok(outcome)

@@ -44,10 +44,10 @@ impl DataDir {
     pub fn begin_recovery(&self) -> Result<(), DataDirError> {
         let path = self.root.join("IDENTITY");
         let identity = read_identity(&path)?;
-        if !identity.recovers {
+        if !identity.recovery_in_progress {
             let former = fs::read(&path).map_err(|error| StorageError::file("reading", &path, &error))?;
             write_atomically(&self.root, FORMER_IDENTITY, &former)?;
-            write_identity(&self.root, &Identity { recovers: true, ..identity })?;
+            write_identity(&self.root, &Identity { recovery_in_progress: true, ..identity })?;
         }
         Ok(create_folders(&self.root)?)
     }
@@ -78,7 +78,7 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::OtherCluster`] when it belongs to another cluster.
     pub fn found(&self, cluster_id: ClusterId) -> Result<(), DataDirError> {
-        self.belong(Belonging { cluster_id, adopted: false, catches_up_to: None })
+        self.belong(Belonging { cluster_id, adopted: false, vote_after: None })
     }
 
     /// Joins `cluster_id`, whose log reaches to `end`; without one it has no log yet.
@@ -87,7 +87,7 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::OtherCluster`] when it belongs to another cluster.
     pub fn join(&self, cluster_id: ClusterId, end: Option<LogPosition>) -> Result<(), DataDirError> {
-        self.belong(Belonging { cluster_id, adopted: true, catches_up_to: end })
+        self.belong(Belonging { cluster_id, adopted: true, vote_after: end })
     }
 
     fn belong(&self, wanted: Belonging) -> Result<(), DataDirError> {
@@ -112,10 +112,10 @@ impl DataDir {
     /// When the file system refuses. The position then holds until the process ends.
     pub fn require_catch_up(&self, end: LogPosition) -> Result<(), DataDirError> {
         let mut belonging = self.belonging.lock();
-        let Some(mine) = belonging.as_mut().filter(|mine| mine.catches_up_to < Some(end)) else {
+        let Some(mine) = belonging.as_mut().filter(|mine| mine.vote_after < Some(end)) else {
             return Ok(());
         };
-        mine.catches_up_to = Some(end);
+        mine.vote_after = Some(end);
         Ok(write_identity(&self.root, &Identity::of(self.node_id, Some(*mine)))?)
     }
 
@@ -127,9 +127,9 @@ impl DataDir {
     pub fn has_caught_up(&self, reached: LogPosition) -> Result<(), DataDirError> {
         let mut belonging = self.belonging.lock();
         match *belonging {
-            Some(mine) if mine.catches_up_to.is_some_and(|end| end <= reached) => {
-                *self.caught_up_to.lock() = mine.catches_up_to;
-                self.write(&mut belonging, Belonging { catches_up_to: None, ..mine })
+            Some(mine) if mine.vote_after.is_some_and(|end| end <= reached) => {
+                *self.caught_up_to.lock() = mine.vote_after;
+                self.write(&mut belonging, Belonging { vote_after: None, ..mine })
             }
             Some(_) | None => Ok(()),
         }
@@ -138,7 +138,7 @@ impl DataDir {
     /// Returns the position up to which the node is being refilled, or was last refilled since the
     /// directory was opened. The log reaches it before the state machine does.
     pub fn refill_target(&self) -> Option<LogPosition> {
-        self.belonging()?.catches_up_to.or_else(|| *self.caught_up_to.lock())
+        self.belonging()?.vote_after.or_else(|| *self.caught_up_to.lock())
     }
 
     /// Leaves the cluster, as an empty folder would have it: the log is gone, and with it what the
@@ -182,7 +182,7 @@ impl DataDir {
 pub fn claim_restored(root: &Path, node_id: NodeId) -> Result<(), DataDirError> {
     let path = root.join("IDENTITY");
     // Without the lock, which the folder of a running node has.
-    if !path.exists() || !read_identity(&path)?.refounds {
+    if !path.exists() || !read_identity(&path)?.force_new_cluster {
         return Ok(());
     }
     let data = DataDir::open_stopped(root)?;
@@ -207,7 +207,7 @@ mod tests {
         dir.join(ClusterId(0xabc), end).unwrap();
         drop(dir);
         let dir = DataDir::open(&root, 7).unwrap();
-        let joined = Belonging { cluster_id: ClusterId(0xabc), adopted: true, catches_up_to: end };
+        let joined = Belonging { cluster_id: ClusterId(0xabc), adopted: true, vote_after: end };
         assert_eq!(dir.belonging(), Some(joined));
         // Joining again changes nothing of it, and having caught up is for good.
         dir.join(ClusterId(0xabc), None).unwrap();
@@ -215,7 +215,7 @@ mod tests {
         dir.has_caught_up(dir.refill_target().unwrap()).unwrap();
         drop(dir);
         let dir = DataDir::open(&root, 7).unwrap();
-        assert_eq!(dir.belonging(), Some(Belonging { catches_up_to: None, ..joined }));
+        assert_eq!(dir.belonging(), Some(Belonging { vote_after: None, ..joined }));
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
         dir.found(ClusterId(1)).unwrap();
         dir.join(ClusterId(1), None).unwrap();
         assert!(matches!(dir.join(ClusterId(2), None), Err(DataDirError::OtherCluster { .. })));
-        let founded = Belonging { cluster_id: ClusterId(1), adopted: false, catches_up_to: None };
+        let founded = Belonging { cluster_id: ClusterId(1), adopted: false, vote_after: None };
         assert_eq!(dir.belonging(), Some(founded));
     }
 
@@ -242,7 +242,7 @@ mod tests {
         assert!(!dir.refounds());
         drop(dir);
         let identity = fs::read_to_string(tmp.path().join("IDENTITY")).unwrap();
-        assert!(!identity.contains("refounds"), "{identity}");
+        assert!(!identity.contains("force_new_cluster"), "{identity}");
         assert!(!DataDir::open(tmp.path(), 4).unwrap().refounds());
     }
 

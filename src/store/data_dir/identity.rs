@@ -53,16 +53,16 @@ pub(super) struct Identity {
     pub(super) cluster_id: Option<String>,
     /// True if the cluster id came from a peer rather than from this node's `init`.
     #[serde(default)]
-    pub(super) adopted: bool,
-    /// See [`Belonging::catches_up_to`].
+    pub(super) joined: bool,
+    /// See [`Belonging::vote_after`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) catches_up_to: Option<LogPosition>,
+    pub(super) vote_after: Option<LogPosition>,
     /// See [`DataDir::refounds`](super::DataDir::refounds).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) refounds: bool,
+    pub(super) force_new_cluster: bool,
     /// See [`DataDir::begin_recovery`](super::DataDir::begin_recovery).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) recovers: bool,
+    pub(super) recovery_in_progress: bool,
 }
 
 impl Identity {
@@ -71,10 +71,10 @@ impl Identity {
             format: FORMAT,
             node_id,
             cluster_id: belonging.map(|it| it.cluster_id.to_string()),
-            adopted: belonging.is_some_and(|it| it.adopted),
-            catches_up_to: belonging.and_then(|it| it.catches_up_to),
-            refounds: false,
-            recovers: false,
+            joined: belonging.is_some_and(|it| it.adopted),
+            vote_after: belonging.and_then(|it| it.vote_after),
+            force_new_cluster: false,
+            recovery_in_progress: false,
         }
     }
 
@@ -85,7 +85,7 @@ impl Identity {
             path: root.join("IDENTITY"),
             reason: format!("cluster id {text:?}: {error}"),
         })?;
-        Ok(Some(Belonging { cluster_id, adopted: self.adopted, catches_up_to: self.catches_up_to }))
+        Ok(Some(Belonging { cluster_id, adopted: self.joined, vote_after: self.vote_after }))
     }
 }
 
@@ -116,7 +116,7 @@ pub struct Belonging {
     pub adopted: bool,
     /// The position that the leader named when the node joined with an empty directory or was found to have
     /// lost entries, until its own log has got there. Until then the node may lack what it once acknowledged.
-    pub catches_up_to: Option<LogPosition>,
+    pub vote_after: Option<LogPosition>,
 }
 
 /// Makes `root`, which holds a whole state, the data folder of node `node_id`: at its next start the
@@ -125,7 +125,7 @@ pub struct Belonging {
 /// # Errors
 /// When the file system refuses.
 pub fn refound_at_start(root: &Path, node_id: NodeId) -> Result<(), StorageError> {
-    write_identity(root, &Identity { refounds: true, ..Identity::of(node_id, None) })
+    write_identity(root, &Identity { force_new_cluster: true, ..Identity::of(node_id, None) })
 }
 
 /// The cluster that the folder `root` had belonged to before it was recovered, if it was.

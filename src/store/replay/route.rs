@@ -81,13 +81,13 @@ impl Route {
         if segments.iter().any(|segment| avoided.contains(&Object::Segment(segment.begin))) {
             return Ok(None);
         }
-        let Position { revision: first, time_ms: begun_ms, .. } = base.begin;
+        let Position { revision: first, time_ms: started_ms, .. } = base.begin;
         let found = match (until, segments.last()) {
             (Until::Newest, _) => {
                 return Ok(Some(Self { base, segments, revision: None, time_ms: None }));
             }
-            (Until::Revision(revision), None) => (first == revision).then_some((first, begun_ms)),
-            (Until::Time(time_ms), None) => (is_all || begun_ms == time_ms).then_some((first, begun_ms)),
+            (Until::Revision(revision), None) => (first == revision).then_some((first, started_ms)),
+            (Until::Time(time_ms), None) => (is_all || started_ms == time_ms).then_some((first, started_ms)),
             (Until::Revision(revision), Some(last)) => {
                 let header = header_of_segment(archive, last).await?;
                 time_of(&header, revision).map(|time_ms| (revision, time_ms))

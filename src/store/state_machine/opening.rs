@@ -91,7 +91,7 @@ impl StateMachineStore {
         let rules = ArcSwap::from_pointee(apply::stored_rules(generation.store())?);
         let recent = RecentEvents::new(generation.store().revision(), RECENT_BYTES);
         let (index, generation) = (applied.index(), ArcSwap::from_pointee(generation));
-        let copied = Marker::of(data, "copied");
+        let copied = Marker::of(data, "state-unverified");
         let shared = Shared {
             state: State { folder: data.state(), options: options.clone(), generation, copied },
             progress: Progress {

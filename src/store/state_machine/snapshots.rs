@@ -243,7 +243,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachineStore {
                 }
                 Err(error) => {
                     self.shared.counters.snapshots_failed.fetch_add(1, Ordering::Relaxed);
-                    tracing::warn!(%error, ?pause, "a snapshot can't be built; retrying after a pause");
+                    tracing::warn!(%error, backoff = ?pause, "a snapshot can't be built; retrying after a pause");
                 }
             }
             tokio::time::sleep(pause).await;

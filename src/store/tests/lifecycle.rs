@@ -44,7 +44,7 @@ async fn an_empty_state_knows_nothing_and_stays_so() {
 async fn idempotency_keys_survive_restarts_and_snapshots() {
     let command = |now: u64| Command {
         idempotency: Some(Idempotency {
-            token: "t".into(),
+            key: "t".into(),
             proposed_at_ms: now,
             expires_at_ms: now + 1000,
             stamp: None,

@@ -41,7 +41,7 @@ fn commands() -> impl Strategy<Value = Command> {
     ]);
     let idempotency = proptest::option::of((0..6_u8, 0..1000_u64, 0..300_u64).prop_map(
         |(token, proposed_at_ms, lifetime)| Idempotency {
-            token: vec![token].into(),
+            key: vec![token].into(),
             proposed_at_ms,
             expires_at_ms: proposed_at_ms + lifetime,
             stamp: (lifetime % 2 == 0).then_some(proposed_at_ms % 16),
@@ -49,14 +49,14 @@ fn commands() -> impl Strategy<Value = Command> {
     ));
     let author = prop_oneof![
         6 => Just(Author::Operator),
-        1 => Just(Author::Anyone),
+        1 => Just(Author::Anonymous),
         3 => ("root|bob", 0..9_u64).prop_map(|(name, at)| Author::User { name, at }),
     ];
     (write, condition, idempotency, author).prop_map(|(write, condition, idempotency, author)| Command {
         write,
         condition,
         idempotency,
-        author,
+        principal: author,
     })
 }
 
@@ -78,7 +78,7 @@ fn changes_of_rules() -> impl Strategy<Value = AccessChange> {
         name().prop_map(|name| AccessChange::AddRole { name }),
         (name(), name()).prop_map(|(user, role)| AccessChange::GrantRole { user, role }),
         (name(), key()).prop_map(|(role, key)| {
-            let grant = Grant { keys: KeyRange::One(key), right: Right::ReadWrite };
+            let grant = Grant { keys: KeyRange::One(key), permission: Right::ReadWrite };
             AccessChange::GrantKeys { role, grant }
         }),
     ]
@@ -337,7 +337,7 @@ async fn deletions_of_large_values_take_no_room() {
 fn only_few_and_small_writes_of_single_keys_are_applied_at_once() {
     use crate::store::state_machine::batch::is_large;
 
-    let token = Idempotency { token: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None };
+    let token = Idempotency { key: "t".into(), proposed_at_ms: 0, expires_at_ms: 1, stamp: None };
     let small = [
         Command::put("k", "v"),
         Command::put("k", "v").only_if(Condition::Absent),

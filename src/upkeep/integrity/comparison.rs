@@ -91,8 +91,8 @@ impl Integrity {
         Fingerprint {
             revision: self.node.revision(),
             hash,
-            is_sound: self.node.is_sound(),
-            is_copy: self.node.store.is_copy(),
+            is_healthy: self.node.is_sound(),
+            is_unverified: self.node.store.is_copy(),
             log_end: self.node.log.end().map_or(0, |end| end.index),
             release: RELEASE.to_owned(),
         }
@@ -135,9 +135,9 @@ impl Integrity {
         let revision = common_revision(&voters, &revisions)?.min(own);
         // A settled revision stays as it is, so that it does not matter who answers first.
         let told = self.fingerprints(&members, Some(revision)).await;
-        let is_witness = |it: &Fingerprint| !it.is_copy && it.release == RELEASE;
+        let is_witness = |it: &Fingerprint| !it.is_unverified && it.release == RELEASE;
         let witnesses = told.iter().filter(|(_, it)| is_witness(it)).map(|(id, _)| *id).collect();
-        let sound = told.into_iter().filter(|(_, it)| it.is_sound);
+        let sound = told.into_iter().filter(|(_, it)| it.is_healthy);
         let hashes = sound.filter_map(|(id, it)| Some((id, it.hash?))).collect();
         self.node.soundness.comparisons.fetch_add(1, Ordering::Relaxed);
         Some(Comparison { revision, hashes, witnesses, voters })
@@ -149,7 +149,7 @@ impl Integrity {
         let told = self.fingerprints(&roster.members_besides(self.node.id()), None).await;
         let present = told.keys().copied().chain([self.node.id()]).collect();
         let purged = self.node.log.purged().map_or(0, |purged| purged.index);
-        let can_serve = |it: &Fingerprint| it.is_sound && it.log_end >= purged;
+        let can_serve = |it: &Fingerprint| it.is_healthy && it.log_end >= purged;
         is_majority(&roster.voters, &present) && !told.values().any(can_serve)
     }
 
@@ -161,7 +161,7 @@ impl Integrity {
         let told = self.fingerprints(&members, None).await;
         let Some(revision) = told.values().map(|it| it.revision).min() else { return false };
         let told = self.fingerprints(&members, Some(revision)).await;
-        let hashes: BTreeSet<_> = told.values().map(|it| it.hash.filter(|_| it.is_sound)).collect();
+        let hashes: BTreeSet<_> = told.values().map(|it| it.hash.filter(|_| it.is_healthy)).collect();
         told.len() == others.len() && hashes.len() == 1 && !hashes.contains(&None)
     }
 }

@@ -168,11 +168,12 @@ impl Waiting {
             join_all(roster.members_besides(node).into_iter().map(ask)).await.into_iter().flatten().collect();
         // A member keeps them to itself if users have to say who they are by now, and a caller may be anybody
         // then.
-        let caller = self.caller.lock().take().filter(|_| told.iter().all(|known| known.roster.is_some()));
+        let caller =
+            self.caller.lock().take().filter(|_| told.iter().all(|known| known.membership.is_some()));
         if let Some(caller) = caller {
             told.extend(ask(caller).await);
         }
-        let told = told.into_iter().filter_map(|known| known.roster);
+        let told = told.into_iter().filter_map(|known| known.membership);
         let newest = told.max_by_key(|roster| roster.index)?;
         (newest.index > roster.index && newest.addrs.contains_key(&node)).then_some(newest)
     }
@@ -185,8 +186,8 @@ impl Waiting {
                 Ok(known) if known.cluster_id.is_some() && known.cluster_id != self.cluster() => {
                     Standing::Gone
                 }
-                Ok(Introduction { holding: Some(holding), .. }) => Standing::Sound(holding),
-                Ok(Introduction { abstains: true, .. }) => Standing::Abstains,
+                Ok(Introduction { log_progress: Some(holding), .. }) => Standing::Sound(holding),
+                Ok(Introduction { cannot_vote: true, .. }) => Standing::Abstains,
                 Ok(_) => Standing::Unsound,
                 Err(error) if error.code() == Some(Refusal::DAMAGED_LOG) => Standing::Abstains,
                 Err(_) => Standing::Silent,

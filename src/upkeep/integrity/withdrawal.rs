@@ -43,7 +43,7 @@ fn refuse_if_in_vain(note: &Rebuilding) -> Result<(), String> {
 /// The obstacle, and what to do.
 pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'static str, String> {
     let is_certain = match Rebuilding::last(data).filter(|last| last.concerns(data)) {
-        Some(last) if last.stage == Stage::Due => {
+        Some(last) if last.stage == Stage::Confirmed => {
             return Err("it could not be repaired when it started, as its log says; each start tries again"
                 .to_owned());
         }
@@ -54,9 +54,9 @@ pub fn start_again_over(data: &DataDir, damage: &StorageError) -> Result<&'stati
         None => false,
     };
     let (stage, purpose) =
-        if is_certain { (Stage::Due, "to mend it") } else { (Stage::Suspected, "to look once more") };
-    let lacks_log = matches!(damage, StorageError::DamagedLog { .. } | StorageError::LogBehindState { .. });
-    let note = Rebuilding { lacks_log, ..Rebuilding::over(data, stage, &damage.to_string(), unix_ms()) };
+        if is_certain { (Stage::Confirmed, "to mend it") } else { (Stage::Suspected, "to look once more") };
+    let log_corrupt = matches!(damage, StorageError::DamagedLog { .. } | StorageError::LogBehindState { .. });
+    let note = Rebuilding { log_corrupt, ..Rebuilding::over(data, stage, &damage.to_string(), unix_ms()) };
     refuse_if_in_vain(&note)?;
     note.note(data).map(|()| purpose).map_err(|error| format!("its folder can't be marked: {error}"))
 }
@@ -79,7 +79,7 @@ impl Integrity {
         if !is_last && (is_news || was_last) {
             tracing::error!(
                 event = "storage_corrupt",
-                damage,
+                corruption = damage,
                 "this node's data is damaged; it serves no clients from now on"
             );
             // The clients go on elsewhere; one that does not take the message is not waited for.
@@ -100,7 +100,7 @@ impl Integrity {
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness.asks_again(self.node.config.storage.compare_interval.unwrap_or_default()) {
+        if !soundness.asks_again(self.node.config.storage.corrupt_check_interval.unwrap_or_default()) {
             return;
         }
         match self.prepare_to_mend(damage, &roster).await {
@@ -142,7 +142,7 @@ impl Integrity {
         if !roster.addrs.contains_key(&self.node.id()) {
             return Err("it is no longer a member of the cluster, so stop it".to_owned());
         }
-        let mut note = Rebuilding::over(&self.node.data, Stage::Due, damage, unix_ms());
+        let mut note = Rebuilding::over(&self.node.data, Stage::Confirmed, damage, unix_ms());
         refuse_if_in_vain(&note)?;
         // Changes that were applied wrongly are in this node's own snapshots too.
         let differs = !self.has_damaged_files();

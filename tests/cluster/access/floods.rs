@@ -184,7 +184,7 @@ async fn half_sent_requests_keep_no_member_out_of_an_election() {
     for (id, of_one) in others.into_iter().zip(hanging.chunks_mut(220)) {
         let told = timeout(PATIENCE, of_one[0].read(&mut [0])).await.unwrap();
         assert!(!matches!(told, Ok(1..)), "the oldest has made room, and was not told that its time is up");
-        assert_eq!(cluster.counter(id, "connections_refused").await, 0);
+        assert_eq!(cluster.counter(id, "connections_rejected").await, 0);
     }
 }
 

@@ -137,7 +137,7 @@ async fn nobody_passes_for_a_member_and_members_go_on_where_there_is_no_secret()
             let bearer = who.map(|who| format!("Bearer {who}"));
             let headers: Vec<_> = bearer.iter().map(|bearer| ("authorization", bearer.as_str())).collect();
             let answer = callers.http.call("POST", cluster.addr(leader), path, &headers, "{}").await;
-            answer.error(401, "unauthorized");
+            answer.error(401, "invalid_cluster_secret");
         }
     }
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();

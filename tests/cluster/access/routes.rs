@@ -28,13 +28,13 @@ const KNOWN: [&str; 16] = [
     "GET /docs/{file}",
     "GET /v1/status",
     "GET /v1/load",
-    "GET /v1/timeline",
+    "GET /v1/metrics/history",
     "GET /v1/changes",
-    "GET /v1/auth/rules",
+    "GET /v1/auth/policy",
     "GET /v1/members",
     "GET /v1/alarms",
     "GET /v1/quotas",
-    "GET /v1/moments",
+    "GET /v1/revision",
     "GET /v1/backup/status",
     "GET /v1/leases/{id}",
     "POST /v1/leases",
@@ -68,7 +68,7 @@ const ROOT: [&str; 16] = [
     "POST /change-membership",
     "POST /v1/members",
     "POST /v1/members/{id}/promote",
-    "POST /v1/members/{id}/move",
+    "PATCH /v1/members/{id}",
     "DELETE /v1/members/{id}",
     "POST /v1/leader/transfer",
     "POST /v1/snapshot",
@@ -95,7 +95,7 @@ fn body(call: &str) -> Value {
         "POST /add-learner" => json!([9, "127.0.0.1:9"]),
         "POST /change-membership" => json!([1]),
         "POST /v1/members" => json!({"id": 9, "addr": "127.0.0.1:9"}),
-        "POST /v1/members/{id}/move" => json!({"addr": "127.0.0.1:9"}),
+        "PATCH /v1/members/{id}" => json!({"addr": "127.0.0.1:9"}),
         "POST /v1/leader/transfer" => json!({"to": 99}),
         _ => Value::Null,
     }
@@ -118,7 +118,7 @@ async fn routes(cluster: &TestCluster) -> Vec<Route> {
         for method in methods.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
             let name = format!("{method} {path}");
             let target = if name == "GET /v1/auth/can" {
-                "/v1/auth/can?user=root&right=read&key=a".to_owned()
+                "/v1/auth/can?user=root&permission=read&key=a".to_owned()
             } else {
                 let target = path.replace("{key}", "a").replace("{prefix}", "a");
                 target.replace("{id}", "7").replace("{file}", "")

@@ -112,7 +112,7 @@ impl ConnectionArgs {
             cacert: authority.or(saved.cacert),
             cert,
             key,
-            insecure_skip_tls_verify: self.tls.trusts_anybody || still_trusts_anybody,
+            insecure_skip_tls_verify: self.tls.skip_verify || still_trusts_anybody,
             cluster_secret_file: self.secret.cluster_secret_file.clone().or(saved.cluster_secret_file),
             ..saved
         }
@@ -279,7 +279,7 @@ impl ConnectionArgs {
         };
         match (failure.code(), self.saved.get()) {
             ("invalid_token", _) if !has_user && has_secret() => wrong_secret(failure),
-            ("unauthorized", _) if has_secret() => wrong_secret(failure),
+            ("invalid_cluster_secret", _) if has_secret() => wrong_secret(failure),
             ("invalid_token" | "old_auth_revision" | "unauthenticated", Some(Saved { name, .. }))
                 if context.user.is_some() && !self.login.is_given() =>
             {
@@ -299,7 +299,7 @@ fn tls_of(context: &Context) -> TlsOptions {
         ca: file(&context.cacert),
         certificate: file(&context.cert),
         key: file(&context.key),
-        trusts_anybody: context.insecure_skip_tls_verify,
+        skip_verify: context.insecure_skip_tls_verify,
     }
 }
 

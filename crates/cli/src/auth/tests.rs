@@ -23,7 +23,7 @@ impl Cluster {
     fn answer(self, request: &Request) -> Value {
         let member = |id: u64, is_proven: bool| {
             let status = json!({ "node_id": id, "version": "0.1.0", "addr": "a", "role": "follower",
-                "term": 1, "revision": 1, "members_are_proven": is_proven });
+                "term": 1, "revision": 1, "peers_authenticated": is_proven });
             json!({ "id": id, "addr": "a", "role": "voter", "status": status })
         };
         match request.target.as_str() {
@@ -112,7 +112,8 @@ async fn enable_needs_an_option_where_any_member_could_not_know_the_others() {
     let (exit, captured, sent) = cluster.enable(&GIVEN, &[]).await;
     assert_eq!((exit, sent.len()), (Exit::Failed, 0));
     assert!(captured.err().contains("nodes [2] can't tell"), "{}", captured.err());
-    let (exit, _, sent) = cluster.enable(&["--new-password", "p", "--allow-unproven-members"], &[]).await;
+    let (exit, _, sent) =
+        cluster.enable(&["--new-password", "p", "--allow-unauthenticated-peers"], &[]).await;
     assert_eq!((exit, sent.len()), (Exit::Done, 3));
 }
 
@@ -168,6 +169,6 @@ async fn can_answers_in_words_and_by_its_exit_code() {
         let mut captured = Captured::default();
         let exit = captured.run(&node, line).await;
         assert_eq!((exit, captured.out(), captured.err()), (expected, shown, ""));
-        assert_eq!(node.requests()[0].target, format!("/v1/auth/can?user=bob&right=read&{target}"));
+        assert_eq!(node.requests()[0].target, format!("/v1/auth/can?user=bob&permission=read&{target}"));
     }
 }

@@ -34,7 +34,7 @@ const TOLD_EVERY: u64 = 4 << 20;
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// The file, or a folder in which it gets a name of its own
-    #[arg(value_name = "FILE-OR-FOLDER", default_value = ".")]
+    #[arg(value_name = "FILE-OR-DIR", default_value = ".")]
     target: PathBuf,
     /// Replace a file that is there
     #[arg(long)]

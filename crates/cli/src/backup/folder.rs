@@ -91,7 +91,7 @@ pub(super) fn list(path: &Path, io: &mut Io<'_>) -> Result<(), Failure> {
     }
     let unreadable = others.iter().map(|(path, error)| {
         let is_newer = matches!(error, ReadError::Unusable { fault: Fault::Newer { .. }, .. });
-        let cells = [if is_newer { "newer format" } else { "damaged" }, "-", "-", "-"];
+        let cells = [if is_newer { "newer format" } else { "corrupt" }, "-", "-", "-"];
         [path.display().to_string()].into_iter().chain(cells.map(str::to_owned)).collect()
     });
     io.rows(&COLUMNS, readable.iter().map(Stored::row).chain(unreadable))?;

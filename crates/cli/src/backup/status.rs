@@ -32,7 +32,7 @@ pub struct StatusArgs {
     key_file: Option<PathBuf>,
     /// Take what that archive has from before this time without a seal: it had no key until then
     #[arg(long, value_name = "TIME", value_parser = parse_moment, requires = "key_file")]
-    unsealed_until: Option<u64>,
+    unencrypted_until: Option<u64>,
     #[command(flatten)]
     pub(super) client: ClientArgs,
 }
@@ -48,7 +48,7 @@ pub(super) async fn status(args: &StatusArgs, io: &mut Io<'_>) -> Result<(), Fai
         }
         return end(&troubles(&status, now_ms()), io);
     };
-    let found = read(&open(from, args.key_file.as_deref(), args.unsealed_until)?).await?;
+    let found = read(&open(from, args.key_file.as_deref(), args.unencrypted_until)?).await?;
     tell(&found, &json!({ "clusters": found }), io)?;
     // The archive of a cluster without nodes gets nothing any more: that it is late is no news.
     end(&found.iter().filter_map(spoiled).collect::<Vec<_>>(), io)
@@ -79,19 +79,19 @@ fn tell(found: &[ArchiveStatus], json: &serde_json::Value, io: &mut Io<'_>) -> R
 fn lines(status: &ArchiveStatus) -> Vec<String> {
     let Some(target) = &status.target else {
         if status.stopped.is_some() || status.mismatches.iter().any(affects_backup) {
-            return vec!["this node has no backup_to; ask another node what can be restored".to_owned()];
+            return vec!["this node has no archive_url; ask another node what can be restored".to_owned()];
         }
-        return vec!["there is no archive; start the nodes with --backup-to TARGET to have one".to_owned()];
+        return vec!["there is no archive; start the nodes with --archive-url TARGET to have one".to_owned()];
     };
     let cluster = status.cluster_id.as_deref().unwrap_or("of no id yet");
     let mut lines = vec![format!("cluster {cluster}: archived in {target}")];
     lines.extend(restorable(status));
     let (size, bases, segments) = (human_size(status.bytes), status.bases, status.segments);
     lines.push(format!("size: {size} (copies of the state: {bases}, segments of the log: {segments})"));
-    let check = status.last_check.as_ref().map_or_else(|| "none yet".to_owned(), outcome);
+    let check = status.last_test_restore.as_ref().map_or_else(|| "none yet".to_owned(), outcome);
     lines.push(format!("last test restore: {check}"));
     // A fault is told as an error behind all this.
-    let passing = status.failure.iter().filter(|failure| status.fault.as_ref() != Some(failure));
+    let passing = status.last_error.iter().filter(|failure| status.blocking_error.as_ref() != Some(failure));
     lines.extend(passing.map(|failure| format!("trouble: {failure}")));
     lines
 }
@@ -100,7 +100,7 @@ fn lines(status: &ArchiveStatus) -> Vec<String> {
 fn restorable(status: &ArchiveStatus) -> Vec<String> {
     let Some(newest) = status.windows.last() else { return vec!["restorable: nothing yet".to_owned()] };
     // Nothing may have changed since the last entry.
-    let end = written_time(status.last_moment_ms.unwrap_or_default().max(newest.to.time_ms));
+    let end = written_time(status.latest_restorable_ms.unwrap_or_default().max(newest.to.time_ms));
     let age = status.lag_ms.map_or_else(String::new, |lag| format!(" ({} ago)", passed(lag)));
     let mut next = status.windows.iter().skip(1);
     let mut lines = Vec::new();
@@ -119,8 +119,8 @@ fn restorable(status: &ArchiveStatus) -> Vec<String> {
 
 /// The outcome of a test restore.
 fn outcome(check: &TestRestore) -> String {
-    let TestRestore { node_id, ended_ms, restored, keys, bytes, failure } = check;
-    let made = format!("{} on node {node_id}", written_time(*ended_ms));
+    let TestRestore { node_id, finished_ms, restored, keys, bytes, error: failure } = check;
+    let made = format!("{} on node {node_id}", written_time(*finished_ms));
     if let Some(failure) = failure {
         return format!("{made}, failed: {failure}");
     }
@@ -129,7 +129,7 @@ fn outcome(check: &TestRestore) -> String {
 }
 
 fn affects_backup(mismatch: &Mismatch) -> bool {
-    mismatch.setting.starts_with("backup_")
+    mismatch.setting.starts_with("archive_")
 }
 
 /// The reasons for which an archive that is being written is not to be relied on.
@@ -141,25 +141,25 @@ fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
     for Mismatch { message, advice, .. } in status.mismatches.iter().filter(|it| affects_backup(it)) {
         troubles.push(Failure::failed("config_mismatch", message.as_str()).hint(advice.as_str()));
     }
-    if let Some(fault) = &status.fault {
-        troubles.push(Failure::failed("backup_fault", fault.as_str()));
+    if let Some(fault) = &status.blocking_error {
+        troubles.push(Failure::failed("backup_needs_attention", fault.as_str()));
     }
     if let Some(lag) = status.lag_ms.filter(|lag| *lag > LATEST_MS) {
-        let message = match status.last_moment_ms {
+        let message = match status.latest_restorable_ms {
             Some(_) => format!("the archive is late: it ends {} ago", passed(lag)),
             None => format!("nothing has been archived for {}", passed(lag)),
         };
         let hint = "the log of the leader says more; `kvorum status` names that node";
-        let hint = status.failure.as_deref().or(status.stopped.as_deref()).unwrap_or(hint);
+        let hint = status.last_error.as_deref().or(status.stopped.as_deref()).unwrap_or(hint);
         troubles.push(Failure::failed("backup_late", message).hint(hint));
     }
-    let age = status.last_check.as_ref().map(|check| now_ms.saturating_sub(check.ended_ms));
+    let age = status.last_test_restore.as_ref().map(|check| now_ms.saturating_sub(check.finished_ms));
     match (spoiled(status), age) {
         (Some(failure), _) => troubles.push(failure),
         (None, Some(age)) if age > OLDEST_CHECK_MS => {
             let message = format!("the last test restore was {} ago", passed(age));
             let hint = "the nodes that do not lead make one each day; look at their logs";
-            troubles.push(Failure::failed("backup_unproven", message).hint(hint));
+            troubles.push(Failure::failed("backup_unverified", message).hint(hint));
         }
         (None, Some(_) | None) => {}
     }
@@ -169,14 +169,14 @@ fn troubles(status: &ArchiveStatus, now_ms: u64) -> Vec<Failure> {
 /// The failure of the last test restore, or that of an archive which can't be read.
 fn spoiled(status: &ArchiveStatus) -> Option<Failure> {
     let id = status.cluster_id.as_deref().unwrap_or_default();
-    let check = status.last_check.as_ref().and_then(|check| check.failure.as_ref());
+    let check = status.last_test_restore.as_ref().and_then(|check| check.error.as_ref());
     if let Some(failure) = check {
         let message = format!("the last test restore of cluster {id} failed: {failure}");
         let hint = "store a backup with `kvorum backup create` until it is mended";
-        return Some(Failure::failed("backup_unproven", message).hint(hint));
+        return Some(Failure::failed("backup_unverified", message).hint(hint));
     }
     let is_unreadable = status.windows.is_empty() && status.lag_ms.is_none();
-    let failure = status.failure.as_ref().filter(|_| is_unreadable)?;
+    let failure = status.last_error.as_ref().filter(|_| is_unreadable)?;
     Some(Failure::failed(UNUSABLE, failure.as_str()))
 }
 
@@ -184,7 +184,7 @@ fn spoiled(status: &ArchiveStatus) -> Option<Failure> {
 pub(super) fn open(
     location: &str,
     key_file: Option<&Path>,
-    unsealed_until: Option<u64>,
+    unencrypted_until: Option<u64>,
 ) -> Result<Target, Failure> {
     let key = key_file.map(Key::read).transpose();
     let key = key.map_err(|error| Failure::new(Exit::Usage, "key_file", error.to_string()))?;
@@ -192,12 +192,12 @@ pub(super) fn open(
     if !Target::is_target(location) {
         return Err(nothing(format!("{location} is neither a folder nor a bucket")));
     }
-    Target::open(location, key.map(|key| key.unsealed_until(unsealed_until)))
+    Target::open(location, key.map(|key| key.unsealed_until(unencrypted_until)))
         .map_err(|error| unusable(&error))
 }
 
 fn nothing(message: String) -> Failure {
-    let hint = "name the target as it is in `backup_to` of the nodes";
+    let hint = "name the target as it is in `archive_url` of the nodes";
     Failure::new(Exit::NotFound, UNUSABLE, message).hint(hint)
 }
 
@@ -210,7 +210,7 @@ async fn read(target: &Target) -> Result<Vec<ArchiveStatus>, Failure> {
     if found.is_empty() {
         return Err(nothing(format!("there is no cluster in {}", target.location())));
     }
-    found.sort_by_key(|status| status.last_moment_ms);
+    found.sort_by_key(|status| status.latest_restorable_ms);
     Ok(found)
 }
 
@@ -226,17 +226,17 @@ async fn look(archive: &Archive, target: &str) -> ArchiveStatus {
         ..ArchiveStatus::default()
     };
     match archive.survey().await {
-        Err(error) => status.failure = Some(error.to_string()),
+        Err(error) => status.last_error = Some(error.to_string()),
         Ok(survey) => {
             status.windows = survey.windows.iter().map(window).collect();
-            status.last_moment_ms = status.windows.last().map(|window| window.to.time_ms);
-            status.lag_ms = status.last_moment_ms.map(|last| now_ms().saturating_sub(last));
+            status.latest_restorable_ms = status.windows.last().map(|window| window.to.time_ms);
+            status.lag_ms = status.latest_restorable_ms.map(|last| now_ms().saturating_sub(last));
             (status.bases, status.segments, status.bytes) = (survey.bases, survey.segments, survey.bytes);
         }
     }
     match archive.last_check().await {
-        Ok(check) => status.last_check = check.and_then(test_restore),
-        Err(error) => status.failure = status.failure.or_else(|| Some(error.to_string())),
+        Ok(check) => status.last_test_restore = check.and_then(test_restore),
+        Err(error) => status.last_error = status.last_error.or_else(|| Some(error.to_string())),
     }
     status
 }
@@ -252,11 +252,11 @@ fn moment(position: &Position) -> ArchiveMoment {
 fn test_restore(check: Check) -> Option<TestRestore> {
     Some(TestRestore {
         node_id: check.node_id,
-        ended_ms: check.ended_ms?,
+        finished_ms: check.finished_ms?,
         restored: check.end.as_ref().map(moment),
         keys: check.keys,
         bytes: check.bytes,
-        failure: check.failure,
+        error: check.error,
     })
 }
 

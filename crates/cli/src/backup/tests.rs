@@ -203,7 +203,7 @@ async fn list_shows_all_backups_also_those_with_damaged_headers() {
     let files = ["a10.backup", "a20", "a30.backup", "b5.backup", "cut.backup"];
     assert_eq!(shown.len(), files.len(), "{shown:#?}");
     assert!(files.iter().all(|file| shown.iter().any(|line| line.contains(file))), "{shown:#?}");
-    assert!(shown[4].contains("cut.backup") && shown[4].contains("damaged"), "{shown:#?}");
+    assert!(shown[4].contains("cut.backup") && shown[4].contains("corrupt"), "{shown:#?}");
     assert!(shown[0].contains("2023-11-14T22:13:20Z"), "{shown:#?}");
     assert!(captured.err().starts_with("warning: ") && captured.err().lines().count() == 1);
 

@@ -64,8 +64,8 @@ async fn a_second_call_signs_more_and_replaces_only_what_it_is_told_to() {
     let made: Value = serde_json::from_str(captured.out()).unwrap();
     assert_eq!((exit, &made["certificates"][0]["days"]), (Exit::Done, &9.into()));
     assert!(file("ca.crt") == authority && file("kv1.crt") != node);
-    let near = run(&folder, "show OUT/kv1.crt --ends-within 30").await.0;
-    let far = run(&folder, "show OUT/billing.crt --ends-within 30").await.0;
+    let near = run(&folder, "show OUT/kv1.crt --expires-within 30").await.0;
+    let far = run(&folder, "show OUT/billing.crt --expires-within 30").await.0;
     assert_eq!((near, far), (Exit::ConditionFailed, Exit::Done));
 }
 

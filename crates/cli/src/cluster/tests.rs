@@ -23,9 +23,9 @@ async fn run(steps: Vec<Step>, line: &[&str]) -> (Exit, Captured, Vec<String>) {
 async fn commands_send_one_call_each_and_confirm_it() {
     let cases: [(&[&str], &str, &str, &str); 5] = [
         (
-            &["member", "move", "4", "h:1"],
+            &["member", "update", "4", "h:1"],
             r#"{"id":4,"pending":"no node answers at h:1"}"#,
-            r#"POST /v1/members/4/move {"addr":"h:1"}"#,
+            r#"PATCH /v1/members/4 {"addr":"h:1"}"#,
             "node 4 moves to h:1 once it runs there with its data folder; so far no node answers at h:1\n",
         ),
         (
@@ -58,14 +58,14 @@ async fn commands_send_one_call_each_and_confirm_it() {
 async fn init_forms_a_cluster_and_warns_if_that_is_open() {
     let open = r#"{"members":[{"id":1,"addr":"a:1","role":"voter","status":{"node_id":1,"version":"1",
         "addr":"a:1","role":"leader","term":1,"revision":1,
-        "open":[{"way":"w","message":"all may","command":"close it"}]}}]}"#;
+        "security_warnings":[{"code":"w","message":"all may","command":"close it"}]}}]}"#;
     let steps = vec![Step::reply(200, "\"Ok\""), Step::reply(200, open)];
     let (exit, captured, sent) = run(steps, &["init"]).await;
     assert_eq!((exit, captured.out()), (Exit::Done, "a cluster of 1 voter is formed\n"));
     assert_eq!(sent, ["POST /init []", "GET /v1/members "]);
     assert_eq!(captured.err(), "warning: node 1 is open: all may:\n  close it\n");
 
-    let steps = vec![Step::reply(200, "\"Ok\""), Step::error(401, "unauthorized")];
+    let steps = vec![Step::reply(200, "\"Ok\""), Step::error(401, "invalid_cluster_secret")];
     let (exit, captured, sent) = run(steps, &["init", "1=a:1", "2=b:1"]).await;
     assert_eq!((exit, captured.out(), captured.err()), (Exit::Done, "a cluster of 2 voters is formed\n", ""));
     assert_eq!(sent[0], r#"POST /init [[1,"a:1"],[2,"b:1"]]"#);
@@ -101,7 +101,8 @@ async fn add_ends_at_its_time_limit_as_timed_out() {
 
 #[tokio::test]
 async fn a_missing_secret_is_explained() {
-    let (exit, captured, _) = run(vec![Step::error(401, "unauthorized")], &["member", "promote", "4"]).await;
+    let (exit, captured, _) =
+        run(vec![Step::error(401, "invalid_cluster_secret")], &["member", "promote", "4"]).await;
     assert_eq!(exit, Exit::Failed);
     assert!(captured.err().contains("KVORUM_CLUSTER_SECRET"), "{}", captured.err());
 }
@@ -120,11 +121,11 @@ async fn snapshot_lists_what_each_endpoint_built() {
 
 #[tokio::test]
 async fn snapshot_tells_each_endpoint_that_failed_and_exits_by_the_first() {
-    let refusing = Scripted::steps([Step::error(401, "unauthorized")]).await;
+    let refusing = Scripted::steps([Step::error(401, "invalid_cluster_secret")]).await;
     let built = Scripted::steps([Step::reply(200, r#"{"snapshot_id":"s-1","log_id":null}"#)]).await;
     let silent = Scripted::steps([Step::error(504, "outcome_unknown")]).await;
     let endpoints = [&refusing, &built, &silent].map(Scripted::addr).join(",");
-    let failed = [(&refusing, "unauthorized"), (&silent, "outcome_unknown")];
+    let failed = [(&refusing, "invalid_cluster_secret"), (&silent, "outcome_unknown")];
 
     let mut captured = Captured::default();
     let command = parse(&["snapshot", "--endpoints", &endpoints]).unwrap();

@@ -167,7 +167,7 @@ async fn an_export_whose_reader_has_gone_does_not_seem_complete() {
 #[tokio::test]
 async fn what_no_node_can_read_is_left_out_and_named_and_the_rest_is_kept() {
     let damaged = |cursor: Option<&str>| {
-        let error = json!({ "code": "damaged", "message": "m", "details": { "cursor": cursor } });
+        let error = json!({ "code": "storage_corrupt", "message": "m", "details": { "cursor": cursor } });
         Step::reply(500, json!({ "error": error }).to_string())
     };
     let folder = folder("damaged");
@@ -194,5 +194,5 @@ async fn what_no_node_can_read_is_left_out_and_named_and_the_rest_is_kept() {
     let mut captured = Captured::default();
     assert_eq!(captured.run(&node, &["export", "--json"]).await, Exit::ConditionFailed);
     let told: Value = serde_json::from_str(captured.err()).unwrap();
-    assert_eq!(told["error"]["details"], json!({ "left_out": [{ "before": "b" }] }));
+    assert_eq!(told["error"]["details"], json!({ "omitted": [{ "before": "b" }] }));
 }

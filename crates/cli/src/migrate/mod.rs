@@ -48,7 +48,7 @@ const NO_PANIC: &str = "nobody panics while holding it";
 pub(crate) const HELP: &str = help!(
     "  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --save etcd.db
   kvorum migrate --from 10.0.0.1:2379,10.0.0.2:2379 --to 10.0.1.1:2379
-  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --hand-over
+  kvorum migrate --from 10.0.0.1:2379 --to 10.0.1.1:2379 --cutover
 
 Either side is an etcd or a Kvorum: addresses are those of the port for etcd's API.
 
@@ -56,7 +56,7 @@ With --save it saves a copy of the old cluster and says how to make the new one 
 With --to it repeats there what changes in the old one, compares all keys, and follows
 until Ctrl-C; the next run goes on from there. Nobody else may write to the new one.
 
-With --hand-over, once both are equal, it stops the old one by the alarms NOSPACE and
+With --cutover, once both are equal, it stops the old one by the alarms NOSPACE and
 CORRUPT, brings the last changes, users, roles and leases over, and leaves the old one
 stopped: point clients to the new one then. Revisions stay as they were, so that no
 client has to read anything anew. If it fails, the old one goes on as if nothing was.
@@ -71,7 +71,7 @@ user who has the role root."
 
 /// Arguments of `migrate`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("migrate_aim").args(["save", "to"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("destination").args(["save", "to"]).required(true).multiple(true))]
 pub struct MigrateArgs {
     /// The old cluster, which is copied
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
@@ -84,9 +84,9 @@ pub struct MigrateArgs {
     save: Option<PathBuf>,
     /// Once both are equal, stop the old cluster and let the new one take its place
     #[arg(long, requires = "to")]
-    hand_over: bool,
-    /// With --hand-over: raise no alarms in the old cluster, for nothing writes there any more
-    #[arg(long, requires = "hand_over")]
+    cutover: bool,
+    /// With --cutover: raise no alarms in the old cluster, for nothing writes there any more
+    #[arg(long, requires = "cutover")]
     no_alarms: bool,
     /// Certificates of the authorities by which the old cluster is known, if they are others
     #[arg(long, value_name = "FILE")]
@@ -113,7 +113,7 @@ impl MigrateArgs {
             Phase::Follow => return Ok(()),
             Phase::GrantLeases => ("all leases were granted", Some(BEGIN_ANEW)),
             Phase::Equal if self.to.is_empty() => ("the copy was complete", None),
-            Phase::Equal if self.hand_over => ("the hand-over was complete", goes_on),
+            Phase::Equal if self.cutover => ("the hand-over was complete", goes_on),
             Phase::Equal => ("both clusters were equal", goes_on),
         };
         let failure = Failure::failed("interrupted", format!("ended before {missing}"));
@@ -210,7 +210,7 @@ impl Run<'_> {
         io.stage("comparing all keys");
         self.compare(Comparison::of_values(), &mut replay, &mut feed, io).await?;
         let revision = self.catch_up(&mut replay, &mut feed, io).await?;
-        if self.args.hand_over {
+        if self.args.cutover {
             let done = self.hand_over(&mut replay, &mut feed, io).await?;
             io.clear_progress();
             return self.tell(&done, io);
@@ -218,7 +218,7 @@ impl Run<'_> {
         let keys = count_keys(new, revision).await?;
         io.clear_progress();
         let text = format!("equal at revision {revision}: {}", counted(keys, "key"));
-        io.done(&text, &json!({ "equal_at": revision, "keys": keys }))?;
+        io.done(&text, &json!({ "verified_revision": revision, "keys": keys }))?;
         io.out.flush()?;
         io.stage("following the old cluster until Ctrl-C");
         self.enter(Phase::Follow);
@@ -370,7 +370,7 @@ impl Run<'_> {
             lines.push(format!("These users are new, and need a password: {}", without_password.join(", ")));
         }
         let json = json!({
-            "handed_over_at": revision,
+            "cutover_revision": revision,
             "keys": keys,
             "leases": leases,
             "users_without_password": without_password,

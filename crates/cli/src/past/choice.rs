@@ -44,7 +44,7 @@ pub(super) struct Wish {
     /// Restores and deletes leased keys too.
     pub(super) include_leased: bool,
     /// Brings back keys whose lease has ended too.
-    pub(super) ended_leases: bool,
+    pub(super) include_expired: bool,
     pub(super) client: Client,
     /// Whether each lease lived when it was first asked for. A list of all would need the right to read
     /// others' keys.
@@ -74,7 +74,7 @@ impl Wish {
     /// Returns the file name of the plan, which is the same whenever this undo is asked of this cluster.
     pub(super) fn plan_name(&self, cluster_id: Option<&str>) -> String {
         let moments = (self.past.origin(), self.past.revision(), self.until.as_ref().map(State::revision));
-        let options = [self.exact, self.include_leased, self.ended_leases];
+        let options = [self.exact, self.include_leased, self.include_expired];
         let identity = serde_json::json!([cluster_id, self.prefix.as_ref(), moments, options]);
         let mut name = String::new();
         name.extend(Sha256::digest(identity.to_string()).iter().take(12).map(|byte| format!("{byte:02x}")));
@@ -215,7 +215,7 @@ impl Choice<'_> {
             }
             if is_newer {
                 self.skipped.newer.add(difference.key);
-            } else if has_lost_lease && !wish.ended_leases {
+            } else if has_lost_lease && !wish.include_expired {
                 self.skipped.ended.add(difference.key.clone());
                 batch.leased.push(difference);
             } else if difference.changes_lease_holder() && !wish.include_leased {

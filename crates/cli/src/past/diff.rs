@@ -19,7 +19,7 @@ pub(crate) const HELP: &str = help!(
   kvorum diff --from 1204 --keys-only
   kvorum diff --from '3d ago' --archive s3://backups/kvorum
 
-A MOMENT is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
+A REV|TIME is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
 such as +01:00), '10m ago', or @ and seconds of Unix time. Lines with - are of the earlier state,
 lines with + of the later one. Of a long text the part around the first difference is shown, and
 what is no text by its size and the begin of its SHA-256. The exit code is 0 whether anything
@@ -33,10 +33,10 @@ both states are of a backup, a snapshot of etcd or an archive, and no node is ne
 #[derive(Debug, Args)]
 pub struct DiffArgs {
     /// The earlier state
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     from: Moment,
     /// The later state [default: now, or the last one in the archive]
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point)]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point)]
     to: Option<Moment>,
     /// Only keys that begin with this
     #[arg(long, value_name = "PREFIX")]

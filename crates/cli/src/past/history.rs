@@ -41,7 +41,7 @@ pub struct HistoryArgs {
     #[command(flatten)]
     archive: ArchiveArgs,
     /// Read the archive as it was at this moment: a revision, or a time as of `diff` [default: the last one]
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point, requires = "archive")]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, requires = "archive")]
     at: Option<Moment>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,

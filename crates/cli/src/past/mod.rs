@@ -89,7 +89,7 @@ pub struct ArchiveArgs {
     pub key_file: Option<PathBuf>,
     /// Take what that archive has from before this time without a seal: it had no key until then
     #[arg(long, value_name = "TIME", value_parser = crate::moment::parse_moment, requires = "key_file")]
-    pub unsealed_until: Option<u64>,
+    pub unencrypted_until: Option<u64>,
     /// The id of the running cluster, if keys come back into that.
     #[arg(skip)]
     pub running: Option<String>,

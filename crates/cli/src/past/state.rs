@@ -20,7 +20,7 @@ const CLOCK_DIFFERENCE_MS: u64 = 60_000;
 const FIRST_REVISION: i64 = 1;
 
 /// Refusals of a read for its size.
-const TOO_MUCH: [&str; 2] = ["answer_too_large", "too_many_operations"];
+const TOO_MUCH: [&str; 2] = ["response_too_large", "too_many_operations"];
 
 /// A state that can be read.
 #[derive(Debug)]
@@ -270,7 +270,7 @@ fn disputed(time_ms: u64, told: &[(u64, i64)]) -> Failure {
     let told: Vec<_> = told.iter().map(|(id, revision)| format!("{revision} says node {id}")).collect();
     let (time, told) = (written_time(time_ms), told.join(", "));
     let message = format!("the nodes don't agree on which revision there was at {time}: {told}");
-    Failure::new(Exit::NotFound, "disputed", message).hint(
+    Failure::new(Exit::NotFound, "ambiguous_time", message).hint(
         "the clock of one was wrong, or it was down then: name a revision instead of the time \
          (`undo --since N`, `diff --from N`); `kvorum history KEY` tells those of a key",
     )

@@ -81,7 +81,7 @@ fn cluster(request: &Request, meanwhile: &str) -> Step {
             let holds = |compare: &Value| compare["key"] != meanwhile;
             json!({ "revision": 11, "succeeded": true, "results": results(&body["then"], &holds) })
         }
-        "/v1/moments" => json!({ "revision": 5, "time_ms": 1_577_934_245_000_u64 }),
+        "/v1/revision" => json!({ "revision": 5, "time_ms": 1_577_934_245_000_u64 }),
         "/v1/members" => json!({ "members": [] }),
         "/v1/status" => return Step::reply(200, STATUS),
         "/v1/changes" => json!({ "revision": 11, "oldest_revision": 1, "changes": [], "next": null }),
@@ -133,7 +133,7 @@ async fn a_diff_tells_what_differs_and_reads_no_value_that_was_not_written() {
 
 /// Puts all keys back as they were at revision 5.
 async fn put_back(node: &Scripted, captured: &mut Captured, more: &[&str]) -> Exit {
-    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--ended-leases"], more].concat()).await
+    captured.run(node, &[&["undo", "", "--since", "5", "--exact", "--include-expired"], more].concat()).await
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn a_time_before_the_cluster_began_is_its_empty_beginning_to_look_at_and_n
         let oldest = json!({ "revision": 3, "time_ms": 1_577_934_245_001_u64, "began_empty": began_empty });
         let unknown = json!({ "revision": null, "time_ms": null, "oldest": oldest }).to_string();
         let node = Scripted::start(move |request| {
-            let is_time = request.target.starts_with("/v1/moments?at=");
+            let is_time = request.target.starts_with("/v1/revision?at=");
             if is_time { Step::reply(200, unknown.as_str()) } else { cluster(request, "") }
         });
         let node = node.await;

@@ -35,13 +35,13 @@ It shows what it would change and asks first. Deleted keys come back, and overwr
 old values, whoever changed them. Keys that were created since are left alone, unless you add
 --exact. With --until, so is every key that was written after that moment.
 
-A MOMENT is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
+A REV|TIME is a revision, as a plain number, or a time: '2026-12-12 14:03' (UTC, or with an offset
 such as +01:00) or '10m ago'. The cluster keeps 24 hours of its past, unless it is configured
 otherwise.
 
 Keys with a lease, such as locks, belong to running programs: they are listed, and neither restored
 nor deleted. --include-leased restores them one at a time, in the order in which they were created;
-a released lock is then held again. --ended-leases also restores those whose lease has ended.
+a released lock is then held again. --include-expired also restores those whose lease has ended.
 
 The old values are saved under ~/.local/state/kvorum ($XDG_STATE_HOME) until the last write. If the
 undo is interrupted, the same command finishes it, even after a compaction."
@@ -54,10 +54,10 @@ pub struct UndoArgs {
     /// The keys that begin with this; '' is every key
     prefix: OsString,
     /// Go back to how the keys were at this moment [default with --archive: its last one]
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point, required_unless_present = "archive")]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, required_unless_present = "archive")]
     since: Option<Moment>,
     /// Undo only what happened up to this moment, and leave alone every key that was written later
-    #[arg(long, value_name = "MOMENT", value_parser = parse_point, conflicts_with = "archive")]
+    #[arg(long, value_name = "REV|TIME", value_parser = parse_point, conflicts_with = "archive")]
     until: Option<Moment>,
     /// Also remove or overwrite keys that were created since
     #[arg(long)]
@@ -67,7 +67,7 @@ pub struct UndoArgs {
     include_leased: bool,
     /// Like --include-leased, but also restore keys whose lease has ended. These keys never expire
     #[arg(long)]
-    ended_leases: bool,
+    include_expired: bool,
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -120,8 +120,8 @@ impl UndoArgs {
             past,
             until,
             exact: self.exact,
-            include_leased: self.include_leased || self.ended_leases,
-            ended_leases: self.ended_leases,
+            include_leased: self.include_leased || self.include_expired,
+            include_expired: self.include_expired,
             client,
             leases: RefCell::default(),
         })
@@ -136,7 +136,7 @@ impl UndoArgs {
 fn running_cluster(args: &ClientArgs) -> Result<Option<String>, u8> {
     let mut streams = Streams::of_process();
     let mut io = streams.io();
-    io.format = args.output.form;
+    io.format = args.output.format;
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::from);
     let asked = runtime.and_then(|runtime| runtime.block_on(cluster_id(args, &mut io)));
     asked.map_err(|failure| {
@@ -241,7 +241,7 @@ async fn show(
             (&skipped.leased, "they have a lease and may be locks (--include-leased undoes them too)"),
             (
                 &skipped.ended,
-                "their lease has ended (--ended-leases restores them, and a restored lock is never released)",
+                "their lease has ended (--include-expired restores them, and a restored lock is never released)",
             ),
         ] {
             if keys.count > 0 {
@@ -309,7 +309,7 @@ fn broken_off(failure: Failure, writer: &Writer<'_>, count: u64, wish: &Wish, pl
     };
     let again = format!("run it again with {} and the same other options: {rest}", moments(wish));
     let failure =
-        failure.with(json!({ "written": written, "left": count.saturating_sub(written), "plan": path }));
+        failure.with(json!({ "written": written, "remaining": count.saturating_sub(written), "plan": path }));
     let is_unknown = failure.is_outcome_unknown();
     if written == 0 && !is_unknown {
         // The failure keeps its own hint, which says how to remove the cause.
@@ -349,7 +349,7 @@ fn told(writer: &Writer<'_>, skipped: &Skipped, dry_run: bool) -> Object {
     .with("left_alone", writer.left_alone.json())
     .with("newer", skipped.newer.json())
     .with("leased", skipped.leased.json())
-    .with("lease_ended", skipped.ended.json())
+    .with("lease_expired", skipped.ended.json())
     .with("skipped", skipped.newer.count + skipped.leased.count + skipped.ended.count)
     .with("history_incomplete", skipped.is_uncertain || writer.is_uncertain())
 }

@@ -238,10 +238,10 @@ impl<'a> Writer<'a> {
             }
             had_it = true;
             change.has_lost_lease = true;
-            if !self.wish.ended_leases {
+            if !self.wish.include_expired {
                 self.left_alone.add(change.key.clone());
             }
-            self.wish.ended_leases
+            self.wish.include_expired
         });
         had_it
     }

@@ -62,9 +62,12 @@ async fn get_has_one_right_a_line() {
     assert_eq!(captured.out(), "readwrite prefix a/\n");
     let (_, captured, _) = run(rights(), &["role", "get", "app", "--json"]).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();
-    assert_eq!(shown, json!({ "role": "app", "rights": [{ "right": "readwrite", "prefix": "a/" }] }));
+    assert_eq!(
+        shown,
+        json!({ "role": "app", "permissions": [{ "permission": "readwrite", "prefix": "a/" }] })
+    );
     let (_, captured, _) = run(rights(), &["role", "get", "app", "-o", "table"]).await;
-    assert!(captured.out().contains("RIGHT"), "{}", captured.out());
+    assert!(captured.out().contains("PERMISSION"), "{}", captured.out());
 }
 
 #[tokio::test]

@@ -202,7 +202,7 @@ async fn a_broken_file_stops_only_commands_that_need_it() {
 
 #[tokio::test]
 async fn a_secret_that_is_wrong_or_unreadable_is_called_so() {
-    for refusal in ["invalid_token", "unauthorized"] {
+    for refusal in ["invalid_token", "invalid_cluster_secret"] {
         let node = Scripted::start(move |_| Step::error(401, refusal)).await;
         let mut captured = Captured::default();
         captured.run(&node, &["member", "promote", "1", "--cluster-secret", "wrong"]).await;

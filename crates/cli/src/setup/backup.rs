@@ -13,22 +13,22 @@ use crate::failure::Failure;
 
 /// The name of the encryption key in the directory of each node, and in `admin`.
 const KEY_FILE: &str = "backup.key";
-const KEY_OPTION: &str = "backup_key_file";
+const KEY_OPTION: &str = "archive_key_file";
 
 /// The options of `kvorum serve` for continuous backup.
 #[derive(Debug, Args)]
 pub(super) struct BackupArgs {
     /// Back up continuously to this bucket (`s3://BUCKET/PREFIX`), or to a directory that all nodes share
-    #[arg(long = "backup-to", value_name = "TARGET")]
-    to: Option<String>,
+    #[arg(long = "archive-url", value_name = "TARGET")]
+    url: Option<String>,
     /// Seconds between two writes to the archive (default 5)
-    #[arg(long = "backup-interval-seconds", value_name = "S", value_parser = bounded(seconds::<u64>, 1..=3_600))]
+    #[arg(long = "archive-interval-seconds", value_name = "S", value_parser = bounded(seconds::<u64>, 1..=3_600))]
     interval_seconds: Option<u64>,
     /// Days within which every moment can be restored (default 14)
-    #[arg(long = "backup-keep-days", value_name = "DAYS", value_parser = bounded(days::<u64>, 1..=36_500))]
-    keep_days: Option<u64>,
+    #[arg(long = "archive-retention-days", value_name = "DAYS", value_parser = bounded(days::<u64>, 1..=36_500))]
+    retention_days: Option<u64>,
     /// Encrypt the archive with the key in this file (`openssl rand -hex 32`), which is copied to each node
-    #[arg(long = "backup-key-file", value_name = "FILE")]
+    #[arg(long = "archive-key-file", value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 
@@ -40,9 +40,9 @@ impl BackupArgs {
     /// one of `dirs`.
     pub(super) fn apply(&self, inherited: &mut Inherited, dirs: &[PathBuf]) -> Result<bool, Failure> {
         let given = [
-            ("backup_to", self.to.as_deref().map(target).transpose()?.map(|target| json!(target))),
-            ("backup_interval_seconds", self.interval_seconds.map(|seconds| json!(seconds))),
-            ("backup_keep_days", self.keep_days.map(|days| json!(days))),
+            ("archive_url", self.url.as_deref().map(target).transpose()?.map(|target| json!(target))),
+            ("archive_interval_seconds", self.interval_seconds.map(|seconds| json!(seconds))),
+            ("archive_retention_days", self.retention_days.map(|days| json!(days))),
             (KEY_OPTION, self.key_file.as_ref().map(|_| json!(KEY_FILE))),
         ];
         let given = given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_string())));
@@ -51,8 +51,8 @@ impl BackupArgs {
             return Ok(false);
         }
         inherited.settings.extend(given);
-        if !inherited.settings.contains_key("backup_to") {
-            return Err(Failure::usage("the backup options need a target").hint("add --backup-to TARGET"));
+        if !inherited.settings.contains_key("archive_url") {
+            return Err(Failure::usage("the backup options need a target").hint("add --archive-url TARGET"));
         }
         if let Some(path) = &self.key_file {
             inherited.files.insert(KEY_OPTION.to_owned(), (KEY_FILE.into(), read_key(path, dirs)?));
@@ -63,18 +63,19 @@ impl BackupArgs {
 
 /// Returns whether `name` is a backup option, or the table of these.
 pub(super) fn is_backup_option(name: &str) -> bool {
-    name == "backup" || name.starts_with("backup_")
+    name == "archive" || name.starts_with("archive_")
 }
 
 fn target(text: &str) -> Result<String, Failure> {
     let shown = Target::redact(text);
     if shown != text {
-        let message = format!("--backup-to is {shown}, and must have neither credentials nor a query");
+        let message = format!("--archive-url is {shown}, and must have neither credentials nor a query");
         return Err(Failure::usage(message).hint("give the nodes credentials through the AWS_ variables"));
     }
-    let target = Target::normalize(text).map_err(|error| Failure::usage(format!("--backup-to: {error}")))?;
+    let target =
+        Target::normalize(text).map_err(|error| Failure::usage(format!("--archive-url: {error}")))?;
     if target == "s3:" || target.starts_with("s3:///") {
-        return Err(Failure::usage(format!("--backup-to is {text}, which names no bucket")));
+        return Err(Failure::usage(format!("--archive-url is {text}, which names no bucket")));
     }
     Ok(target)
 }
@@ -85,7 +86,8 @@ fn read_key(path: &Path, dirs: &[PathBuf]) -> Result<String, Failure> {
     let differs = |old: &PathBuf| Key::read(old).is_ok_and(|old| old.fingerprint() != key.fingerprint());
     if let Some(old) = dirs.iter().map(|dir| dir.join(KEY_FILE)).find(differs) {
         let message = format!("{} holds another key, which existing backups need", old.display());
-        let hint = "to change the key, move each backup.key to a safe place, and name a new --backup-to too";
+        let hint =
+            "to change the key, move each backup.key to a safe place, and name a new --archive-url too";
         return Err(Failure::usage(message).hint(hint));
     }
     std::fs::read_to_string(path).map_err(|error| crate::cert::cannot("read", path, &error))

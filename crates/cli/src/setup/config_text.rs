@@ -30,7 +30,7 @@ impl ConfigText {
         })
     }
 
-    /// Returns the options under their top-level names: `to` in `[backup]` is `backup_to`, and the `[[limit]]`
+    /// Returns the options under their top-level names: `url` in `[archive]` is `archive_url`, and the `[[rate_limit]]`
     /// tables become one array.
     pub(super) fn settings(&self) -> Settings {
         let mut settings = Settings::new();
@@ -98,28 +98,30 @@ mod tests {
     #[test]
     fn backup_options_are_found_in_every_toml_form() {
         for text in [
-            "backup_to = '/a#b,c' # why\nbackup_keep_days=3",
-            "\u{feff}\"backup_to\" = \"/a#b,c\"\r\n#backup_key_file = 'k'\r\nbackup_keep_days = 0x3\r\n",
-            "backup.to = '/a#b,c'\nbackup . keep_days = 3\n",
-            "backup = { to = '/a#b,c', keep_days = 3 }\n",
-            "[ backup ] # it's here\n  to = '/a#b,c'\n\nkeep_days = 3\n",
+            "archive_url = '/a#b,c' # why\narchive_retention_days=3",
+            "\u{feff}\"archive_url\" = \"/a#b,c\"\r\n#archive_key_file = 'k'\r\narchive_retention_days = 0x3\r\n",
+            "archive.url = '/a#b,c'\narchive . retention_days = 3\n",
+            "archive = { url = '/a#b,c', retention_days = 3 }\n",
+            "[ archive ] # it's here\n  url = '/a#b,c'\n\nretention_days = 3\n",
         ] {
-            let expected = settings([("backup_to", "\"/a#b,c\""), ("backup_keep_days", "3")]);
+            let expected = settings([("archive_url", "\"/a#b,c\""), ("archive_retention_days", "3")]);
             assert_eq!(parse(text).settings(), expected, "{text}");
-            let new = settings([("backup_to", "\"/new\"")]);
-            let replaced = parse(text).replace(|name| name.starts_with("backup"), &new).unwrap();
+            let new = settings([("archive_url", "\"/new\"")]);
+            let replaced = parse(text).replace(|name| name.starts_with("archive"), &new).unwrap();
             assert_eq!(parse(&replaced).settings(), new, "{text}");
         }
     }
 
     #[test]
     fn edit_keeps_comments_and_limit_tables() {
-        let text =
-            "# above\na = 1 # beside\nb = [\n 'x', # one\n]\n[[limit]]\nuser = 'ci'\n[[limit]]\nuser = '*'\n";
+        let text = "# above\na = 1 # beside\nb = [\n 'x', # one\n]\n[[rate_limit]]\nuser = 'ci'\n[[rate_limit]]\nuser = '*'\n";
         let limits = r#"[{ user = "ci" }, { user = "*" }]"#;
-        assert_eq!(parse(text).settings(), settings([("a", "1"), ("b", r#"["x"]"#), ("limit", limits)]));
+        assert_eq!(parse(text).settings(), settings([("a", "1"), ("b", r#"["x"]"#), ("rate_limit", limits)]));
         let edited = parse(text).replace(|name| name == "a", &settings([("a", "2"), ("c", "3")])).unwrap();
-        assert_eq!(edited, text.replace("a = 1", "a = 2").replacen("[[limit]]", "c = 3\n[[limit]]", 1));
+        assert_eq!(
+            edited,
+            text.replace("a = 1", "a = 2").replacen("[[rate_limit]]", "c = 3\n[[rate_limit]]", 1)
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The settings that a new node inherits from the `kvorum.toml` files of the existing nodes.
 //!
 //! The files are the source because operators edit them by hand. A cluster-wide setting is inherited if any
-//! file has it: omitting `backup_to` would silently stop the backup. Any other setting is inherited if a
+//! file has it: omitting `archive_url` would silently stop the backup. Any other setting is inherited if a
 //! majority of the files agree on it, so that the tuning of one node does not spread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use super::config_text::Settings;
 
 /// The name prefixes of the cluster-wide settings. Options with one prefix depend on each other, and are
 /// taken from the same file.
-const CLUSTER_WIDE: [&str; 4] = ["backup_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
+const CLUSTER_WIDE: [&str; 4] = ["archive_", "auto_compaction_", "quota_bytes", "idempotency_ttl_ms"];
 /// The options that identify a node, or that `setup` maintains itself.
 const PER_NODE: [&str; 14] = [
     "advertise_addr",

@@ -60,7 +60,7 @@ pub(super) struct Plan {
     /// The hash of root's first password.
     root_hash: String,
     /// The names that all certificates have besides their node's.
-    pub(super) also: Vec<String>,
+    pub(super) sans: Vec<String>,
     /// All nodes that there ever were, in the order of their ids, which count from 1.
     pub(super) nodes: Vec<Machine>,
     /// The backup options of the last call that had any, for when no node's `kvorum.toml` is left.
@@ -70,7 +70,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(name: String, ports: Ports, root_hash: String) -> Self {
-        Self { name, ports, root_hash, also: Vec::new(), nodes: Vec::new(), backup: Settings::new() }
+        Self { name, ports, root_hash, sans: Vec::new(), nodes: Vec::new(), backup: Settings::new() }
     }
 
     /// Adds the nodes and names that it does not have yet, and says whether there was such a name.
@@ -99,13 +99,13 @@ impl Plan {
                 }
             }
         }
-        let known = self.also.len();
+        let known = self.sans.len();
         for host in also {
-            if !self.also.contains(&host) {
-                self.also.push(host);
+            if !self.sans.contains(&host) {
+                self.sans.push(host);
             }
         }
-        Ok(self.also.len() > known)
+        Ok(self.sans.len() > known)
     }
 
     /// The address at which clients call `node` over HTTP.
@@ -167,7 +167,7 @@ console = "full"
     fn shared_lines(&self) -> [String; 2] {
         let peers = self.nodes.iter().map(|node| format!("{}:{}", node.url_host(), self.ports.peer));
         // Nodes know their IP addresses, and no patterns.
-        let names = self.also.iter().filter(|host| !host.contains(['*', ':']));
+        let names = self.sans.iter().filter(|host| !host.contains(['*', ':']));
         [
             format!("join = {}", json!(peers.collect::<Vec<_>>())),
             format!("allowed_hosts = {}", json!(names.collect::<Vec<_>>())),

@@ -37,7 +37,7 @@ fn changed(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) 
 #[tokio::test]
 async fn a_nodes_folder_is_private_and_has_neither_the_authoritys_key_nor_the_password() {
     let out = tempfile::tempdir().unwrap();
-    let (exit, captured) = run(out.path(), &format!("{THREE} --also kv.example.net --json")).await;
+    let (exit, captured) = run(out.path(), &format!("{THREE} --san kv.example.net --json")).await;
     assert_eq!(exit, Exit::Done, "{}", captured.err());
     let told: Value = serde_json::from_str(captured.out()).unwrap();
     let (password, files) = (told["root_password"].as_str().unwrap(), files(out.path()));
@@ -111,12 +111,12 @@ async fn a_cluster_that_could_not_run_is_refused_before_anything_is_written() {
         ("--nodes a=10.0.0.1,b=10.0.0.1", "a and b are both at 10.0.0.1"),
         ("--nodes a=10.0.0.1,a=10.0.0.2", "a node keeps its address"),
         ("--nodes a=10.0.0.1 --peer-port 2379", "must all be different"),
-        ("--nodes a=10.0.0.1 --backup-keep-days 3", "need a target"),
-        ("--nodes a=10.0.0.1 --backup-to gs://b", "s3://BUCKET/PREFIX"),
-        ("--nodes a=10.0.0.1 --backup-to s3://", "names no bucket"),
-        ("--nodes a=10.0.0.1 --backup-to s3://id:secret@b", "is s3://***@b,"),
-        ("--nodes a=10.0.0.1 --backup-to /b --backup-key-file /dev/null", "holds no key"),
-        ("--backup-to /b", "there is no cluster in"),
+        ("--nodes a=10.0.0.1 --archive-retention-days 3", "need a target"),
+        ("--nodes a=10.0.0.1 --archive-url gs://b", "s3://BUCKET/PREFIX"),
+        ("--nodes a=10.0.0.1 --archive-url s3://", "names no bucket"),
+        ("--nodes a=10.0.0.1 --archive-url s3://id:secret@b", "is s3://***@b,"),
+        ("--nodes a=10.0.0.1 --archive-url /b --archive-key-file /dev/null", "holds no key"),
+        ("--archive-url /b", "there is no cluster in"),
         ("--renew", "there is no cluster in"),
     ] {
         let (exit, captured) = run(out.path(), line).await;
@@ -145,12 +145,14 @@ async fn backup_options_reach_every_node_and_survive_later_calls() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (out, key) = (dir.path(), keys.path().join("key"));
     fs::write(&key, "7".repeat(64)).unwrap();
-    let options = format!("--backup-to s3://b/kv/ --backup-keep-days 30 --backup-key-file {}", key.display());
+    let options =
+        format!("--archive-url s3://b/kv/ --archive-retention-days 30 --archive-key-file {}", key.display());
     let (exit, captured) = run(out, &format!("--nodes a=10.0.0.1,b=10.0.0.2 {options}")).await;
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
     let has_backup = |node: &str, days: &str| {
         let found = settings(out, node);
-        let found = ["backup_to", "backup_key_file", "backup_keep_days"].map(|name| found[name].clone());
+        let found =
+            ["archive_url", "archive_key_file", "archive_retention_days"].map(|name| found[name].clone());
         assert_eq!(found, ["\"s3://b/kv\"", "\"backup.key\"", days], "{node}");
         assert_eq!(fs::read_to_string(out.join(node).join("backup.key")).unwrap(), "7".repeat(64));
     };
@@ -161,7 +163,7 @@ async fn backup_options_reach_every_node_and_survive_later_calls() {
     }
 
     let before = files(out);
-    let (_, captured) = run(out, "--backup-keep-days 7").await;
+    let (_, captured) = run(out, "--archive-retention-days 7").await;
     assert!(captured.out().contains("restart the nodes one at a time"), "{}", captured.out());
     assert_eq!(changed(&before, &files(out)), "a/kvorum.toml admin/cluster.json b/kvorum.toml c/kvorum.toml");
     has_backup("a", "7");
@@ -186,17 +188,21 @@ async fn added_node_inherits_settings_that_were_added_by_hand() {
     run(out, "--nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3").await;
     append(out, "a", "log_filter = 'debug'\nquota_bytes = '8GiB'\n");
     for node in ["a", "b", "c"] {
-        append(out, node, "access_log = '/var/log/kvorum/access'\n[backup]\nto = '/mnt/b'\nkey_file = 'k'\n");
+        append(
+            out,
+            node,
+            "access_log = '/var/log/kvorum/access'\n[archive]\nurl = '/mnt/b'\nkey_file = 'k'\n",
+        );
         fs::write(out.join(node).join("k"), "7".repeat(64)).unwrap();
         let path = out.join(node).join("kvorum.toml");
         fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"full\"", "\"off\"")).unwrap();
     }
     let (exit, captured) = run(out, "--nodes d=10.0.0.4").await;
     assert_eq!(exit, Exit::Done, "{}", captured.err());
-    let names = "access_log, backup_key_file, backup_to, console, quota_bytes.";
+    let names = "access_log, archive_key_file, archive_url, console, quota_bytes.";
     assert!(captured.out().contains(names), "{}", captured.out());
     let found = settings(out, "d");
-    let values = ["id", "backup_to", "quota_bytes", "console"].map(|name| found[name].as_str());
+    let values = ["id", "archive_url", "quota_bytes", "console"].map(|name| found[name].as_str());
     assert_eq!(values, ["4", "\"/mnt/b\"", "\"8GiB\"", "\"off\""]);
     assert!(!found.contains_key("log_filter") && out.join("d/k").exists());
     assert_eq!(files(out)["d/kvorum.toml"].matches("\nconsole =").count(), 1);

@@ -152,10 +152,10 @@ kvorum member replace {id} NEW-HOST:{port} {cluster}",
         say(WARNING, format!("is {lag} log entries behind"), &steps);
     }
     // A node that serves nobody for it has said so above.
-    if let Some(damage) = node.damage.as_ref().filter(|_| node.not_ready_reason != node.damage) {
+    if let Some(damage) = node.corruption.as_ref().filter(|_| node.not_ready_reason != node.corruption) {
         say(BAD, format!("has compared its data: {damage}"), "");
     }
-    if let Some(days) = node.certificate_days.filter(|days| *days < FEW_DAYS) {
+    if let Some(days) = node.cert_expires_in_days.filter(|days| *days < FEW_DAYS) {
         let steps = format!(
             "kvorum cert --node NAME={host} --overwrite   # where the authority is; or `kvorum setup --renew`
 scp certs/NAME.crt certs/NAME.key {host}:/etc/kvorum/   # over the old ones; no restart is needed"

@@ -13,7 +13,7 @@ pub(super) fn advice(check: &ConfigCheck, cluster: &str) -> Vec<Advice> {
         words: format!("warning: {message}"),
         steps: format!("# {}", advice.replace("; ", "\n# ")),
     });
-    let faults = check.backup_faults.iter().map(|BackupFault { node_id, message }| Advice {
+    let faults = check.backup_errors.iter().map(|BackupFault { node_id, message }| Advice {
         style: WARNING,
         words: format!("warning: backup fault on node {node_id}: {message}"),
         steps: backup_status(),

@@ -140,35 +140,35 @@ async fn certificates_have_a_column_where_there_are_any() {
     let (_, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert!(!captured.out().contains("CERTIFICATE"), "{}", captured.out());
     for (days, shown) in [(89, "89d"), (0, "0d"), (-1, "expired")] {
-        told["members"][0]["status"]["certificate_days"] = json!(days);
+        told["members"][0]["status"]["cert_expires_in_days"] = json!(days);
         let (_, captured) = run(reply(&told), Step::Close, &["status"]).await;
         let lines: Vec<_> = captured.out().lines().map(str::trim_end).collect();
         assert!(lines[0].ends_with("CERTIFICATE") && lines[1].ends_with(shown) && lines[2].ends_with('-'));
         let (_, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
         let json: Value = serde_json::from_str(captured.out()).unwrap();
-        assert_eq!(json["nodes"][0]["certificate_days"], json!(days));
+        assert_eq!(json["nodes"][0]["cert_expires_in_days"], json!(days));
     }
 }
 
 #[tokio::test]
 async fn a_way_in_which_nodes_are_open_is_told_once_with_its_command_and_does_not_fail() {
     let mut told = members(Some(1));
-    let open = json!([{ "way": "w", "message": "all may", "command": "close it" }]);
-    told["members"][0]["status"]["open"] = open.clone();
+    let open = json!([{ "code": "w", "message": "all may", "command": "close it" }]);
+    told["members"][0]["status"]["security_warnings"] = open.clone();
     told["members"][1]["status"] = told["members"][0]["status"].clone();
     let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Done);
     let out = captured.out();
     assert!(out.ends_with("\nwarning: nodes 1, 2 are open: all may:\n  close it\n"), "{out}");
     let (_, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
-    assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap()["nodes"][0]["open"], open);
+    assert_eq!(serde_json::from_str::<Value>(captured.out()).unwrap()["nodes"][0]["security_warnings"], open);
 }
 
 #[tokio::test]
 async fn damaged_data_is_told_once_and_fails() {
     let mut told = members(Some(1));
     let differ = "the members' data differs at revision 7";
-    told["members"][0]["status"]["damage"] = json!(differ);
+    told["members"][0]["status"]["corruption"] = json!(differ);
     let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Failed);
     assert!(captured.out().contains(&format!("node 1 at a:1 has compared its data: {differ}\n")));
@@ -228,7 +228,7 @@ async fn it_says_how_many_more_can_fail_and_what_to_do_about_those_that_have() {
 async fn trouble_that_is_coming_is_named_with_its_command() {
     let mut told = three(3);
     told["members"][1]["lag"] = json!(200_000);
-    told["members"][1]["status"]["certificate_days"] = json!(1);
+    told["members"][1]["status"]["cert_expires_in_days"] = json!(1);
     told["members"][2]["status"]["disk_free_bytes"] = json!(300);
     told["members"][2]["status"]["disk_reserve_bytes"] = json!(200);
     let out = shown(&told).await;
@@ -315,24 +315,24 @@ async fn on_a_terminal_the_leader_is_green_and_a_dead_node_red() {
 #[tokio::test]
 async fn mismatch_and_stopped_backup_are_reported_without_failing() {
     let mut told = members(Some(1));
-    told["backup_stopped"] = json!("node 1 is the leader and has no backup_to");
-    told["backup_faults"] = json!([{ "node_id": 2, "message": "access denied" }]);
+    told["backup_stopped"] = json!("node 1 is the leader and has no archive_url");
+    told["backup_errors"] = json!([{ "node_id": 2, "message": "access denied" }]);
     told["mismatches"] = json!([{
-        "setting": "backup_to", "values": [{ "value": "/b", "nodes": [2] }, { "value": "unset", "nodes": [1] }],
-        "message": "backup_to differs", "advice": "it matters; make it equal"
+        "setting": "archive_url", "values": [{ "value": "/b", "nodes": [2] }, { "value": "unset", "nodes": [1] }],
+        "message": "archive_url differs", "advice": "it matters; make it equal"
     }]);
     let (exit, captured) = run(reply(&told), Step::Close, &["status"]).await;
     assert_eq!(exit, Exit::Done, "a rolling restart may wait for this command");
     for line in [
-        "warning: backup_to differs\n  # it matters\n  # make it equal\n",
+        "warning: archive_url differs\n  # it matters\n  # make it equal\n",
         "warning: backup fault on node 2: access denied\n",
-        "continuous backup has stopped: node 1 is the leader and has no backup_to\n  kvorum backup status",
+        "continuous backup has stopped: node 1 is the leader and has no archive_url\n  kvorum backup status",
     ] {
         assert!(captured.out().contains(line), "{}", captured.out());
     }
     let (_, captured) = run(reply(&told), Step::Close, &["status", "-o", "json"]).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();
-    for field in ["mismatches", "backup_stopped", "backup_faults"] {
+    for field in ["mismatches", "backup_stopped", "backup_errors"] {
         assert_eq!(shown[field], told[field]);
     }
 }

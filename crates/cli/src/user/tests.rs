@@ -98,11 +98,11 @@ async fn get_shows_roles_and_if_asked_their_rights() {
     let (_, captured, _) = run(steps(), Captured::default(), &line).await;
     let shown: Value = serde_json::from_str(captured.out()).unwrap();
     let rights = json!([
-        { "role": "app", "right": "read", "key": "a" },
-        { "role": "app", "right": "write", "prefix": "a/" },
-        { "role": "root", "right": "readwrite", "prefix": "" },
+        { "role": "app", "permission": "read", "key": "a" },
+        { "role": "app", "permission": "write", "prefix": "a/" },
+        { "role": "root", "permission": "readwrite", "prefix": "" },
     ]);
-    assert_eq!(shown, json!({ "user": "bob", "roles": ["app", "root"], "rights": rights }));
+    assert_eq!(shown, json!({ "user": "bob", "roles": ["app", "root"], "permissions": rights }));
 }
 
 #[tokio::test]

@@ -86,7 +86,7 @@ async fn answers_without_their_empty_fields_are_read() {
     assert_eq!(client.role_rights("app").await.unwrap(), expected);
     let permission = client.auth_can("bob", Right::Read, &Range::prefix("a/")).await.unwrap();
     assert_eq!(permission, Permission { allowed: true, roles: vec!["app".to_owned()], has_password: true });
-    assert_eq!(node.requests()[6].target, "/v1/auth/can?user=bob&right=read&prefix=a%2F");
+    assert_eq!(node.requests()[6].target, "/v1/auth/can?user=bob&permission=read&prefix=a%2F");
 }
 
 #[tokio::test]

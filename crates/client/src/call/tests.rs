@@ -51,7 +51,7 @@ async fn write_moves_on_from_a_refused_connection_and_stays_with_who_answers() {
 
 #[tokio::test]
 async fn write_is_repeated_when_the_node_says_that_it_did_not_happen() {
-    for code in [(503, "not_leader"), (503, "unavailable"), (429, "overloaded"), (429, "user_overloaded")] {
+    for code in [(503, "not_leader"), (503, "unavailable"), (429, "overloaded"), (429, "throttled")] {
         let node = Scripted::steps([Step::error(code.0, code.1), written()]).await;
         client(&[node.addr()], LONG).put("k", "v").await.unwrap();
         assert_eq!(node.requests().len(), 2, "{code:?}");
@@ -83,7 +83,7 @@ async fn lost_write_without_a_key_is_sent_once_and_its_outcome_is_unknown() {
 
 #[tokio::test]
 async fn write_that_an_alarm_forbids_is_not_repeated_and_certainly_did_not_happen() {
-    for (status, code) in [(507, "no_space"), (507, "quota_exceeded"), (500, "corrupt")] {
+    for (status, code) in [(507, "no_space"), (507, "quota_exceeded"), (500, "corrupt_alarm")] {
         let node = Scripted::steps([Step::error(status, code), written()]).await;
         let outcome = client(&[node.addr()], SHORT).put_with("k", "v", keyed()).await;
         assert!(matches!(&outcome, Err(Error::Api { code: found, .. }) if found == code), "{outcome:?}");
@@ -215,7 +215,7 @@ async fn no_write_begins_that_could_not_be_answered_in_time() {
 
 #[tokio::test]
 async fn definite_refusals_are_not_repeated() {
-    let node = Scripted::steps([Step::error(401, "unauthorized")]).await;
+    let node = Scripted::steps([Step::error(401, "invalid_cluster_secret")]).await;
     let outcome = client(&[node.addr()], LONG).promote(4).await;
     assert!(matches!(outcome, Err(Error::Api { status: 401, .. })), "{outcome:?}");
     let node = Scripted::steps([Step::reply(
@@ -266,7 +266,7 @@ async fn the_secret_goes_with_management_calls_only() {
 
 #[tokio::test]
 async fn a_user_manages_the_cluster_where_the_secret_is_not_believed() {
-    for refusal in ["unauthorized", "invalid_token"] {
+    for refusal in ["invalid_cluster_secret", "invalid_token"] {
         let node = Scripted::steps([Step::error(401, refusal), Step::reply(200, "{}")]).await;
         let client = Client::builder().endpoints([node.addr()]).user("root", "p").cluster_secret("old");
         client.build().unwrap().promote(2).await.unwrap();
@@ -322,7 +322,7 @@ async fn a_repetition_that_is_turned_away_says_nothing_about_the_lost_attempt() 
         (401, "wrong_password", "outcome_unknown"),
         (403, "permission_denied", "outcome_unknown"),
         (413, "too_large", "outcome_unknown"),
-        (500, "corrupt", "outcome_unknown"),
+        (500, "corrupt_alarm", "outcome_unknown"),
         (507, "no_space", "outcome_unknown"),
         (404, "lease_not_found", "lease_not_found"),
         (412, "condition_failed", "condition_failed"),

@@ -129,7 +129,7 @@ impl Calls {
             return Err(ScenarioError::TooLate("for the first answer"));
         }
 
-        let mut figures = Figures::new("calls");
+        let mut figures = Figures::new("requests");
         let per_second = |count: u64| (count as f64 / self.duration.as_secs_f64()).round();
         figures.add("operations_per_second", per_second(latencies.len()));
         if self.kind == Kind::WatchedPut {
@@ -159,7 +159,7 @@ impl Calls {
             // Names under the prefix are digits.
             let keys = std::iter::once(Bytes::from(prefix.to_owned())..Bytes::from(format!("{prefix}:")));
             let (mut watchers, events) =
-                (Watchers::open(channel, keys, self.servers.patience).await?, Arc::clone(events));
+                (Watchers::open(channel, keys, self.servers.timeout).await?, Arc::clone(events));
             tasks.spawn(async move {
                 loop {
                     match watchers.next().await {
@@ -203,7 +203,7 @@ impl Calls {
 impl Client {
     /// Calls until `until`; answers the nanoseconds of each call that ended from `from` on and before then.
     async fn run(mut self, from: Instant, until: Instant) -> Result<Histogram<u64>, ScenarioError> {
-        let (mut latencies, latest) = (latency_histogram(), until + self.options.servers.patience);
+        let (mut latencies, latest) = (latency_histogram(), until + self.options.servers.timeout);
         let calling = async {
             let mut began = Instant::now();
             while began < until {

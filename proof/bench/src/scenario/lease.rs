@@ -102,7 +102,7 @@ struct Writers {
     clients: usize,
     /// How long they put alone before, for comparison.
     #[arg(long, default_value = "5", value_name = "SECONDS", value_parser = seconds)]
-    alone: Duration,
+    baseline: Duration,
 }
 
 /// Ids of a run's leases: one after the other from a random place.
@@ -292,7 +292,7 @@ impl Writers {
         servers: &Servers,
         event: impl Future<Output = Result<T, ScenarioError>>,
     ) -> Result<(Outcome, Outcome, T), ScenarioError> {
-        let alone = self.put_until(servers, async { sleep(self.alone).await }).await?;
+        let alone = self.put_until(servers, async { sleep(self.baseline).await }).await?;
         let over = Notify::new();
         let event = async {
             sleep(LEAD).await;
@@ -339,7 +339,7 @@ impl Expiry {
         let refreshing = self.refresh(ids).await?;
         let due = Instant::now() + ttl.saturating_sub(refreshing);
 
-        sleep_until(due - self.writers.alone.saturating_add(LEAD).min(ttl)).await;
+        sleep_until(due - self.writers.baseline.saturating_add(LEAD).min(ttl)).await;
         let (alone, beside, (first, gone)) = self.writers.beside(&self.servers, self.expire(ids)).await?;
 
         let mut figures = Figures::new("lease-expiry");
@@ -352,7 +352,7 @@ impl Expiry {
         );
         figures.add("seconds_from_first_due_to_all_gone", gone.saturating_duration_since(due).as_secs_f64());
         add_writers(&mut figures, "before", &alone);
-        add_writers(&mut figures, "meanwhile", &beside);
+        add_writers(&mut figures, "during", &beside);
         Ok(figures)
     }
 
@@ -381,7 +381,7 @@ impl Expiry {
             }
             Ok(began.elapsed())
         };
-        let refreshing = timeout(self.servers.patience, all).await;
+        let refreshing = timeout(self.servers.timeout, all).await;
         let refreshing = refreshing.map_err(|_| ScenarioError::TooLate("for keep-alives"))?;
         if beats.gone.load(Relaxed) > 0 {
             return Err(refused("leases expired before they were all due; use a longer --ttl"));
@@ -447,11 +447,11 @@ impl Revoke {
         let mut figures = Figures::new("lease-revoke");
         figures.add("keys", self.keys);
         if let Some(answered) = answered {
-            figures.add_ms("revoke_answered_ms", answered);
+            figures.add_ms("revoke_response_ms", answered);
         }
         figures.add_ms("keys_gone_ms", gone);
         add_writers(&mut figures, "before", &alone);
-        add_writers(&mut figures, "meanwhile", &beside);
+        add_writers(&mut figures, "during", &beside);
         for process in &processes {
             figures.add(&format!("resident_bytes_before_{}", process.pid), process.before.resident_bytes);
             figures.add(&format!("resident_bytes_after_{}", process.pid), process.last.resident_bytes);

@@ -95,7 +95,7 @@ impl Lists {
         let began = Instant::now();
         let mut seen = 0;
         loop {
-            let answer = timeout(self.servers.patience, client.range(request.clone())).await;
+            let answer = timeout(self.servers.timeout, client.range(request.clone())).await;
             let answer = answer.map_err(|_| ScenarioError::TooLate("for a list"))??.into_inner();
             seen += if request.count_only { answer.count as u64 } else { answer.kvs.len() as u64 };
             match answer.kvs.last().filter(|_| answer.more) {

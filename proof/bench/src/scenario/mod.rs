@@ -36,7 +36,7 @@ pub(crate) use figures::Figures;
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Scenario {
     /// Transactions, pages, watched puts, renewals or locks, as fast as they are answered.
-    Calls(calls::Calls),
+    Requests(calls::Calls),
     /// Many watchers of one key: time from a put until the last of them has it.
     WatchFanout(watch::Fanout),
     /// Many watchers of keys that do not change: memory of the servers.
@@ -64,7 +64,7 @@ pub(crate) struct Servers {
     pub(crate) pids: Vec<u32>,
     /// How long to wait for any single thing.
     #[arg(long, default_value = "60", value_name = "SECONDS", value_parser = seconds)]
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
     /// Form of the figures on standard output.
     #[arg(short, long, value_enum, default_value = "text")]
     pub(crate) output: Output,
@@ -110,7 +110,7 @@ impl From<Invalid> for ScenarioError {
 impl Scenario {
     pub(crate) fn servers(&self) -> &Servers {
         match self {
-            Self::Calls(calls::Calls { servers, .. })
+            Self::Requests(calls::Calls { servers, .. })
             | Self::WatchFanout(watch::Fanout { servers, .. })
             | Self::WatchIdle(watch::Idle { servers, .. })
             | Self::RangeStream(range::Stream { servers, .. })
@@ -127,7 +127,7 @@ impl Scenario {
     /// When a server cannot be reached, refuses, or gives a wrong answer.
     pub(crate) async fn carry_out(&self) -> Result<Figures, ScenarioError> {
         match self {
-            Self::Calls(calls) => calls.carry_out().await,
+            Self::Requests(calls) => calls.carry_out().await,
             Self::WatchFanout(fanout) => fanout.carry_out().await,
             Self::WatchIdle(idle) => idle.carry_out().await,
             Self::RangeStream(stream) => stream.carry_out().await,
@@ -161,7 +161,7 @@ impl Servers {
         let (endpoint, connector) = (self.endpoint(number)?, self.connector()?);
         let connecting = |source| ScenarioError::Connect { endpoint: endpoint.clone(), source };
         let address = format!("{}://{endpoint}", connector.scheme());
-        let address = Endpoint::from_shared(address).map_err(connecting)?.connect_timeout(self.patience);
+        let address = Endpoint::from_shared(address).map_err(connecting)?.connect_timeout(self.timeout);
         let server = endpoint.clone();
         let connector = tower::service_fn(move |_| {
             let (connector, server) = (connector.clone(), server.clone());
@@ -204,8 +204,8 @@ impl Servers {
             workload,
             clients,
             keys,
-            timeout: self.patience,
-            give_up: self.patience.saturating_mul(2),
+            timeout: self.timeout,
+            abort_after: self.timeout.saturating_mul(2),
             interval: Duration::ZERO,
             tls: self.tls.clone(),
             login: LoginOptions::default(),

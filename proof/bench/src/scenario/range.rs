@@ -77,7 +77,7 @@ impl Stream {
             if let Some(pid) = pid {
                 before = process::reset_peak(pid).ok_or(ScenarioError::Memory(pid))?;
             }
-            let read = timeout(self.servers.patience, self.read(&mut client)).await;
+            let read = timeout(self.servers.timeout, self.read(&mut client)).await;
             let read = read.map_err(|_| ScenarioError::TooLate("for the keys"))??;
             if read.keys != self.keys {
                 let message = format!("{} keys came instead of {}", read.keys, self.keys);

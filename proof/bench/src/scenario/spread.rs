@@ -28,7 +28,7 @@ pub(super) async fn spread<C: Call + 'static>(
         connections.push(servers.connection(number).await?);
     }
     let (next, request) = (Arc::new(AtomicU64::new(0)), Arc::new(request));
-    let patience = servers.patience;
+    let patience = servers.timeout;
     let mut clients: JoinSet<Result<(), ScenarioError>> = JoinSet::new();
     for connection in connections.iter().cycle().take(CLIENTS) {
         let (mut connection, next, request) = (connection.clone(), Arc::clone(&next), Arc::clone(&request));

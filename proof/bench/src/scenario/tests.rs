@@ -285,7 +285,7 @@ struct Cli {
 async fn scenario(addr: SocketAddr, words: &[&str]) -> Result<serde_json::Value, ScenarioError> {
     let pid = std::process::id().to_string();
     let endpoint = addr.to_string();
-    let common = ["--endpoints", &endpoint, "--pids", &pid, "--patience", "20"];
+    let common = ["--endpoints", &endpoint, "--pids", &pid, "--timeout", "20"];
     let cli = Cli::try_parse_from([&["bench"], words, &common].concat()).unwrap();
     cli.scenario.carry_out().await.map(|figures| figures.json())
 }
@@ -419,7 +419,7 @@ async fn leases_are_kept_alive_at_the_pace_asked_for() {
 
 /// Writers noticed something before the event and meanwhile.
 fn assert_writers(figures: &serde_json::Value) {
-    for name in ["longest_write_gap_ms_before", "longest_write_gap_ms_meanwhile", "put_ms_p99_meanwhile"] {
+    for name in ["longest_write_gap_ms_before", "longest_write_gap_ms_during", "put_ms_p99_during"] {
         assert!(figures[name].as_f64().is_some_and(|ms| ms > 0.0), "{name} in {figures}");
     }
 }
@@ -437,7 +437,7 @@ async fn leases_that_expire_take_their_keys_while_writers_go_on() {
         "2",
         "--clients",
         "2",
-        "--alone",
+        "--baseline",
         "0.3",
     ];
     let expired = scenario(addr, &words).await.unwrap();
@@ -449,10 +449,11 @@ async fn leases_that_expire_take_their_keys_while_writers_go_on() {
 #[tokio::test]
 async fn a_revoked_lease_takes_its_keys_while_writers_go_on() {
     let (fake, addr) = serve(Fault::None).await;
-    let revoked =
-        scenario(addr, &["lease-revoke", "--keys", "50", "--clients", "2", "--alone", "0.3"]).await.unwrap();
+    let revoked = scenario(addr, &["lease-revoke", "--keys", "50", "--clients", "2", "--baseline", "0.3"])
+        .await
+        .unwrap();
     assert!(!fake.keys.lock().unwrap().keys().any(|key| key.starts_with(b"l")));
     let ms = |name: &str| revoked[name].as_f64().unwrap();
-    assert!(ms("revoke_answered_ms") <= ms("keys_gone_ms"), "{revoked}");
+    assert!(ms("revoke_response_ms") <= ms("keys_gone_ms"), "{revoked}");
     assert_writers(&revoked);
 }

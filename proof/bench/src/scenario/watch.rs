@@ -199,7 +199,7 @@ impl Fanout {
         for (number, channel) in channels.into_iter().enumerate() {
             let keys = std::iter::repeat_n(Bytes::from_static(KEY), share(self.watchers, streams, number));
             let watchers =
-                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.patience).await?;
+                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.timeout).await?;
             readers.spawn(read_rounds(watchers, Arc::clone(&round)));
         }
         processes.iter_mut().for_each(Watched::rebase);
@@ -218,7 +218,7 @@ impl Fanout {
             };
             let waiting = async { tokio::join!(put, round.complete.notified()) };
             let all = tokio::select! {
-                all = timeout(self.servers.patience, waiting) => all,
+                all = timeout(self.servers.timeout, waiting) => all,
                 Some(reader) = readers.join_next() => {
                     return Err(reader.map_err(|_| ScenarioError::TaskLost)?.err().unwrap_or_else(ended));
                 }
@@ -284,7 +284,7 @@ impl Idle {
         for (number, channel) in channels.into_iter().enumerate() {
             let keys = (0..share(self.watchers, streams, number)).map(move |at| idle_key(number, at));
             open.push(
-                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.patience).await?,
+                Watchers::open(channel, keys.map(|key| key..Bytes::new()), self.servers.timeout).await?,
             );
         }
         let creating = began.elapsed();
@@ -301,7 +301,7 @@ impl Idle {
         for (number, watchers) in open.iter_mut().enumerate().step_by(step) {
             let key = idle_key(number, watchers.count.saturating_sub(1));
             putter.call(&pb::PutRequest { key: key.clone(), ..Default::default() }).await?;
-            let told = timeout(self.servers.patience, watchers.next()).await;
+            let told = timeout(self.servers.timeout, watchers.next()).await;
             let told = told.map_err(|_| ScenarioError::TooLate("until a watcher had its change"))??;
             if told.events.iter().filter_map(|event| event.kv.as_ref()).any(|kv| kv.key != key) {
                 return Err(ScenarioError::Wrong("a watcher was told of another's key".to_owned()));

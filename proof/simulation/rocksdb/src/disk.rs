@@ -80,7 +80,7 @@ pub fn lie() {
     DISKS.with_borrow_mut(|disks| disks.liars = true);
 }
 
-pub(crate) fn draw(bound: usize) -> usize {
+pub(crate) fn draw(limit: usize) -> usize {
     DISKS.with_borrow_mut(|disks| disks.fate.as_mut().map_or(0, |fate| fate.draw(bound)))
 }
 

@@ -62,7 +62,7 @@ impl Settings {
             ("request-timeout-ms", "2000"),
             ("learner-catch-up-timeout-ms", "10000"),
             // A difference between nodes is to be found by the harness, and not mended before.
-            ("compare-interval-ms", "0"),
+            ("corrupt-check-interval-ms", "0"),
         ];
         Self {
             binary: binary.into(),
@@ -98,14 +98,14 @@ impl Settings {
     /// needs a snapshot to come back.
     #[must_use]
     pub fn short_log(self) -> Self {
-        self.option("snapshot-log-entries", &300).option("log-entries-to-keep", &50)
+        self.option("snapshot-log-entries", &300).option("raft-log-entries-to-keep", &50)
     }
 
     /// Nodes that archive everything that happens, as often as they can be told to. The path has no symbolic
     /// links, and the folder is there.
     #[must_use]
     pub fn with_archive(self, folder: PathBuf) -> Self {
-        let settings = self.option("backup-to", &folder.display()).option("backup-interval-seconds", &1);
+        let settings = self.option("archive-url", &folder.display()).option("archive-interval-seconds", &1);
         Self { archive: Some(folder), ..settings }
     }
 

@@ -29,7 +29,7 @@ pub struct Status {
     pub state_hash: String,
     /// How its data is damaged, as far as it knows.
     #[serde(default)]
-    pub damage: Option<String>,
+    pub corruption: Option<String>,
 }
 
 /// The members as a node sees them.

@@ -77,11 +77,11 @@ fn settings(series: &Series, folder: &Path, seed: u64, ports: Range<u16>) -> Set
     let settings = Settings::new(&series.binary, folder, 3)
         .with_mutant(series.mutant.as_deref())
         .option("snapshot-log-entries", &100)
-        .option("log-entries-to-keep", &20)
+        .option("raft-log-entries-to-keep", &20)
         .option("write-buffer-bytes", &"1MiB")
         .option("block-cache-bytes", &"4MiB")
         .option("disk-reserve-bytes", &0)
-        .option("compare-interval-ms", &1_000)
+        .option("corrupt-check-interval-ms", &1_000)
         .option("scrub-interval-seconds", &3);
     Settings { ports, seed, is_supervised: true, ..settings }
 }

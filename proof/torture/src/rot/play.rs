@@ -338,7 +338,7 @@ impl<'c> Play<'c> {
 
     async fn look(&mut self) -> Result<Vec<(NodeState, RestoredState)>> {
         for (id, status) in self.cluster.statuses().await {
-            if let Some(damage) = status.map_err(|error| anyhow!("node {id}: {error}"))?.damage {
+            if let Some(damage) = status.map_err(|error| anyhow!("node {id}: {error}"))?.corruption {
                 bail!("node {id} is damaged: {damage}");
             }
         }

@@ -19,7 +19,7 @@ const REFUSALS: [&str; 26] = [
     "duplicate_key",
     "too_many_operations",
     "lease_ttl_too_large",
-    "unauthorized",
+    "invalid_cluster_secret",
     "unauthenticated",
     "invalid_token",
     "wrong_password",
@@ -34,8 +34,8 @@ const REFUSALS: [&str; 26] = [
     "too_large",
     "deletion_too_large",
     "overloaded",
-    "user_overloaded",
-    "corrupt",
+    "throttled",
+    "corrupt_alarm",
     "not_leader",
     "unavailable",
     "no_space",
@@ -76,7 +76,7 @@ pub(super) fn refusal(call: &Call, answer: &Answer) -> Outcome {
     let certain = REFUSALS.contains(&code.as_str())
         || match (answer.status, code.as_str()) {
             (408, "timeout") => true,
-            (504, "timeout") | (413, "answer_too_large") => call.only_reads(),
+            (504, "timeout") | (413, "response_too_large") => call.only_reads(),
             _ => false,
         };
     if certain { failed(told) } else { unknown(told) }
@@ -191,7 +191,7 @@ mod tests {
             (408, "timeout"),
             (507, "no_space"),
             (507, "quota_exceeded"),
-            (500, "corrupt"),
+            (500, "corrupt_alarm"),
         ] {
             assert!(judged(&write(), code, text), "{text}");
         }
@@ -199,9 +199,9 @@ mod tests {
             (504, "outcome_unknown"),
             (504, "timeout"),
             (500, "internal"),
-            (409, "answer_lost"),
+            (409, "response_unavailable"),
             (409, "idempotency_mismatch"),
-            (413, "answer_too_large"),
+            (413, "response_too_large"),
             (503, "something_new"),
         ] {
             assert!(!judged(&write(), code, text), "{text}");

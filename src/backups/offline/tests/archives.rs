@@ -16,8 +16,8 @@ const OTHER: &str = "00000000000000cd";
 const NOON: u64 = 1_893_499_200_000;
 
 /// Archives, in the folder `target` of `dir`, a cluster in which the keys `a` and `b` are set in turn at the
-/// revisions 2 to 11, one a second from `begun_ms` on.
-fn write_archive(dir: &Path, cluster: &str, begun_ms: u64) -> PathBuf {
+/// revisions 2 to 11, one a second from `started_ms` on.
+fn write_archive(dir: &Path, cluster: &str, started_ms: u64) -> PathBuf {
     let target = dir.join("target");
     let [store, copy, packed] = ["store", "copy", "packed"].map(|name| dir.join(format!("{cluster}-{name}")));
     fs::create_dir_all(&target).unwrap();
@@ -29,13 +29,13 @@ fn write_archive(dir: &Path, cluster: &str, begun_ms: u64) -> PathBuf {
         revision: 1,
         compacted: 0,
         state_hash: store.state_hash().1,
-        created_ms: begun_ms,
+        created_ms: started_ms,
         release: "0.1.0".to_owned(),
     };
     pack(&copy, &header, &packed);
     let archive = Target::open(text(&target), None).unwrap().archive(cluster);
     let writing = async {
-        let begin = Position { index: 0, revision: 1, time_ms: begun_ms };
+        let begin = Position { index: 0, revision: 1, time_ms: started_ms };
         let mut base = archive.write_base(&begin).await.unwrap();
         base.write(fs::read(&packed).unwrap().into()).await.unwrap();
         base.finish().await.unwrap();
@@ -83,10 +83,10 @@ fn an_archive_gives_back_the_state_of_a_time() {
     let from = ["--from", text(&target), "--at", "2030-01-01 12:00:03.5"];
 
     let Report { lines, json } = restored(&[&from[..], &["--dry-run"]].concat()).unwrap();
-    let told = ["revision", "time_ms", "last_revision", "revisions_left_out", "keys_left_out"];
+    let told = ["revision", "time_ms", "last_revision", "revisions_omitted", "keys_omitted"];
     let expected = json!([4, NOON + 3_000, 11, 7, 2]);
     assert_eq!(json!(told.map(|name| &json[name])), expected, "{lines:?}");
-    assert_eq!(json["proven_changes"], 3);
+    assert_eq!(json["verified_changes"], 3);
     let newest = format!("cluster {ONE}, revision 11 at 2030-01-01 12:00:10 UTC");
     assert!(lines[0].contains(&newest), "{lines:?}");
     assert_eq!(lines[1], "restored: revision 4 at 2030-01-01 12:00:03 UTC, 2 keys");
@@ -95,7 +95,7 @@ fn an_archive_gives_back_the_state_of_a_time() {
     assert_eq!(lines[1], "restored: revision 2 at 2030-01-01 12:00:01 UTC, 1 key");
 
     let Report { json, .. } = restored(&[&from[..], &["--data-dir", text(&folder)]].concat()).unwrap();
-    let told = ["source", "cluster_id", "revision", "keys_left_out"].map(|name| &json[name]);
+    let told = ["source", "cluster_id", "revision", "keys_omitted"].map(|name| &json[name]);
     assert_eq!(json!(told), json!(["archive", ONE, 4, null]));
     assert_eq!(names(&folder), ["IDENTITY", "LOCK", "state"]);
     let store = state_of(&folder);
@@ -233,7 +233,7 @@ fn a_moment_that_a_source_does_not_have_is_refused_with_what_there_is() {
     assert!(early.contains("2030-01-01 12:00:00 UTC to 2030-01-01 12:00:10 UTC"), "{early}");
     // A time after its end means its newest state, and that is told.
     let late = ["--from", text(&target), "--at", "2030-01-01 12:05:10", "--dry-run"];
-    let remark = &restored(&late).unwrap().json["remarks"][0];
+    let remark = &restored(&late).unwrap().json["warnings"][0];
     let age = "the archive ends at 2030-01-01 12:00:10 UTC, 5 min before the time that was asked for";
     assert_eq!(remark, age);
     assert!(hint(&file, "2030-01-01 12:00:03").contains("--to-revision"));

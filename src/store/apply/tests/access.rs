@@ -30,7 +30,7 @@ const GUARDED: u64 = 8;
 /// A machine that requires a login: `bob` may write keys that begin with `b`.
 fn guarded() -> Machine {
     let machine = Machine::new();
-    let grant = Grant { keys: KeyRange::prefix("b"), right: Right::Write };
+    let grant = Grant { keys: KeyRange::prefix("b"), permission: Right::Write };
     let outcomes = machine.batch(
         &[
             add_user("root"),
@@ -63,7 +63,7 @@ fn rules_are_kept_by_the_store() {
     assert_eq!(put("c", by("bob")), refused(AccessRefusal::Denied));
     assert_eq!(put("b", by("eve")), refused(AccessRefusal::Denied));
     assert_eq!(put("b", by("nobody")), refused(AccessRefusal::InvalidToken));
-    assert_eq!(put("b", Author::Anyone), refused(AccessRefusal::Anonymous));
+    assert_eq!(put("b", Author::Anonymous), refused(AccessRefusal::Anonymous));
     assert_eq!((put("c", by("root")), put("d", Author::Operator)), (set(true, 1), set(true, 1)));
 }
 

@@ -138,7 +138,10 @@ fn long_answers_and_large_deletions_are_refused_alike() {
     script.run(&Command::put("t", ""));
     assert!(matches!(script.txn((0..64).map(|_| read()).collect()), OutcomeResult::Txn(_)));
     let with_more = script.txn((0..64).map(|_| read()).chain([tiny()]).collect());
-    assert!(matches!(with_more, OutcomeResult::Rejected(Rejection::AnswerForgotten { .. })), "{with_more:?}");
+    assert!(
+        matches!(with_more, OutcomeResult::Rejected(Rejection::ResponseUnavailable { .. })),
+        "{with_more:?}"
+    );
 
     let refused =
         OutcomeResult::Rejected(Rejection::DeletionTooLarge { max_keys: 100_000, max_bytes: 64 << 20 });

@@ -36,7 +36,7 @@ fn an_answer_is_remembered_or_not_alike_whoever_waits() {
     ] {
         let (answer, kept) = done(replaced, sorted, true);
         assert!(matches!(answer.result, OutcomeResult::Txn(_)), "{answer}");
-        let forgotten = outcome(4, OutcomeResult::Rejected(Rejection::AnswerForgotten { revision: 4 }));
+        let forgotten = outcome(4, OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision: 4 }));
         assert_eq!(kept, if is_kept { answer } else { forgotten });
         assert_eq!(done(replaced, sorted, false).1, kept);
     }
@@ -50,7 +50,8 @@ fn what_has_no_room_in_an_answer_is_carried_out_and_not_told() {
     let put = PutOp { key: "l".into(), value: Some("v".into()), lease: Some(0), want_previous: false };
     let txn = Txn { success: vec![read.clone(), read, Op::Put(put)], ..Txn::default() };
     let command = Command::of(Write::Txn(txn));
-    let lost = |revision| outcome(revision, OutcomeResult::Rejected(Rejection::AnswerForgotten { revision }));
+    let lost =
+        |revision| outcome(revision, OutcomeResult::Rejected(Rejection::ResponseUnavailable { revision }));
     assert_eq!(machine.run(&command), lost(3));
     assert_eq!(machine.value("l"), Some("v".into()));
     let command = once("t", 0, 1000, command);

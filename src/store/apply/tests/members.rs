@@ -9,7 +9,7 @@ fn card(name: &str) -> MemberCard {
 }
 
 fn write(id: u64, name: &str) -> Command {
-    Command::of(Write::Member(MemberChange::Write { id, card: card(name) }))
+    Command::of(Write::Member(MemberChange::Write { id, attributes: card(name) }))
 }
 
 #[test]
@@ -35,7 +35,8 @@ fn cards_change_one_by_one_also_within_a_batch_and_take_no_revision() {
 fn of_two_moves_that_are_announced_at_once_the_first_counts() {
     let mut machine = Machine::new();
     let of = |id| Some(MemberMove { id, addr: "b:1".to_owned() });
-    let change = |expected, next| Command::of(Write::Member(MemberChange::Move { expected, next })).encode();
+    let change =
+        |expected, next| Command::of(Write::Member(MemberChange::UpdateAddress { expected, next })).encode();
     machine.batch(&[change(None, of(1)), change(None, of(2)), change(of(2), None)]);
     machine.restart();
     assert_eq!(stored_move(machine.store()).unwrap(), of(1));

@@ -19,12 +19,12 @@ fn stretch(from: u64, to: u64) -> Value {
 /// An archive that is four seconds behind, and was proven an hour ago.
 fn healthy() -> Value {
     json!({
-        "cluster_id": "00000000000000ab", "target": "s3://b/kvorum", "last_moment_ms": BEGIN + 3 * HOUR,
+        "cluster_id": "00000000000000ab", "target": "s3://b/kvorum", "latest_restorable_ms": BEGIN + 3 * HOUR,
         "lag_ms": 4_200, "windows": [stretch(BEGIN, BEGIN + 2 * HOUR)], "bases": 2, "segments": 70,
-        "bytes": 1_572_864, "failure": null,
-        "last_check": {
-            "node_id": 2, "ended_ms": now_ms() - HOUR, "restored": { "revision": 80, "time_ms": BEGIN },
-            "keys": 12, "bytes": 2_048, "failure": null
+        "bytes": 1_572_864, "last_error": null,
+        "last_test_restore": {
+            "node_id": 2, "finished_ms": now_ms() - HOUR, "restored": { "revision": 80, "time_ms": BEGIN },
+            "keys": 12, "bytes": 2_048, "error": null
         }
     })
 }
@@ -73,33 +73,36 @@ async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
     type Change = (fn(&mut Value), &'static str, &'static str);
     let changes: [Change; 5] = [
         (
-            |status| (status["failure"], status["fault"]) = (json!("x is a copy"), json!("x is a copy")),
+            |status| {
+                (status["last_error"], status["blocking_error"]) =
+                    (json!("x is a copy"), json!("x is a copy"))
+            },
             "error: x is a copy",
             "",
         ),
         (
             |status| {
                 status["lag_ms"] = json!(6 * 60_000);
-                status["failure"] = json!("the bucket refuses; mend its policy");
+                status["last_error"] = json!("the bucket refuses; mend its policy");
             },
             "the archive is late: it ends 6 min ago",
             "hint: the bucket refuses; mend its policy",
         ),
         (
             |status| {
-                (status["lag_ms"], status["last_moment_ms"]) = (json!(HOUR), Value::Null);
+                (status["lag_ms"], status["latest_restorable_ms"]) = (json!(HOUR), Value::Null);
                 status["windows"] = json!([]);
             },
             "nothing has been archived for 60 min",
             "log of the leader",
         ),
         (
-            |status| status["last_check"]["failure"] = json!("log/7 is damaged"),
+            |status| status["last_test_restore"]["error"] = json!("log/7 is damaged"),
             "failed: log/7 is damaged",
             "kvorum backup create",
         ),
         (
-            |status| status["last_check"]["ended_ms"] = json!(now_ms() - 72 * HOUR),
+            |status| status["last_test_restore"]["finished_ms"] = json!(now_ms() - 72 * HOUR),
             "the last test restore was 3 days ago",
             "look at their logs",
         ),
@@ -117,17 +120,17 @@ async fn a_late_or_unproven_archive_fails_with_its_trouble_and_what_to_do() {
 #[tokio::test]
 async fn a_cluster_without_an_archive_says_how_to_get_one() {
     let none = json!({
-        "cluster_id": "00000000000000ab", "target": null, "last_moment_ms": null, "lag_ms": null,
-        "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_check": null, "failure": null
+        "cluster_id": "00000000000000ab", "target": null, "latest_restorable_ms": null, "lag_ms": null,
+        "windows": [], "bases": 0, "segments": 0, "bytes": 0, "last_test_restore": null, "last_error": null
     });
     let (exit, captured) = run(&none, &["backup", "status"]).await;
     assert_eq!((exit, captured.err()), (Exit::Done, ""));
-    assert!(captured.out().contains("--backup-to"), "{}", captured.out());
+    assert!(captured.out().contains("--archive-url"), "{}", captured.out());
 }
 
 #[tokio::test]
 async fn mismatch_fails_only_if_it_affects_backups() {
-    for (setting, expected) in [("backup_keep_days", Exit::Failed), ("quota_bytes", Exit::Done)] {
+    for (setting, expected) in [("archive_retention_days", Exit::Failed), ("quota_bytes", Exit::Done)] {
         let mut status = healthy();
         let message = format!("{setting} differs");
         status["mismatches"] =
