@@ -218,7 +218,7 @@ pub async fn start_replica(
         suffrage: suffrage.clone(),
         transport: transport.clone(),
         runtime: runtime.clone(),
-        soundness: Soundness::of(&data, config.storage.corrupt_check_interval.is_some()),
+        soundness: Soundness::of(&data, config.storage.auto_repair),
         scans: Scans::default(),
     };
     let service = Service::start(node, gate, signed_tokens);
@@ -245,8 +245,7 @@ async fn open_state(
     log: &RocksLogStore,
     inflight: Arc<InflightBytes>,
 ) -> Result<StateMachineStore, StartError> {
-    let damaged = Rebuilding::last(data)
-        .filter(|last| last.is_due(data) && config.storage.corrupt_check_interval.is_some());
+    let damaged = Rebuilding::last(data).filter(|last| last.is_due(data) && config.storage.auto_repair);
     let purged = log.purged();
     let Some(damaged) = damaged else {
         let store = StateMachineStore::open(data, engine, log.durable(), inflight)?;

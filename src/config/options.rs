@@ -359,7 +359,11 @@ options! {
     #[arg(env = "KVORUM_AUTO_COMPACTION_RETENTION", value_name = "TIME|N", help_heading = RESOURCES)]
     auto_compaction_retention: CompactionRetention = None;
 
-    /// Time between two comparisons of this node's data with the others', by which a damaged node finds itself and has its data sent anew; 0 is none (default 30000)
+    /// Quarantine and repair this node automatically when its data is corrupt; false also disables the periodic hash check (default true)
+    #[arg(env = "KVORUM_AUTO_REPAIR", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), help_heading = RESOURCES)]
+    auto_repair: bool = Some(true);
+
+    /// Interval between checks of this node's state hash against the other members'; 0 disables the periodic check, but not the repair of files that fail their checksums (default 30000)
     #[arg(env = "KVORUM_CORRUPT_CHECK_INTERVAL_MS", value_name = "MS", help_heading = RESOURCES)]
     corrupt_check_interval_ms: Millis = Some(Millis(30_000));
 

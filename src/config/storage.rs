@@ -23,8 +23,10 @@ pub struct StorageConfig {
     pub quota_bytes: u64,
     /// The history that stays when the cluster compacts by itself; `None` if it does not.
     pub kept_history: Option<KeptHistory>,
-    /// Time between two comparisons of the node's data with the others'; `None` if it neither compares nor
-    /// rebuilds it.
+    /// Whether the node quarantines and repairs itself when it detects corruption. Without it, the node
+    /// runs no hash checks either.
+    pub auto_repair: bool,
+    /// Interval between state hash checks against the other members; `None` disables the periodic check.
     pub corrupt_check_interval: Option<Duration>,
     /// Time between two readings of all the state's files; `None` if nobody does that.
     pub scrub_interval: Option<Duration>,
@@ -48,6 +50,7 @@ impl StorageConfig {
             disk_reserve_bytes: named!(options.disk_reserve_bytes).bytes(0..=1 << 50)?,
             quota_bytes,
             kept_history: KeptHistory::from_options(options)?,
+            auto_repair: options.auto_repair != Some(false),
             corrupt_check_interval: unless_zero(
                 named!(options.corrupt_check_interval_ms).millis(0..=HOUR_MS)?,
             ),

@@ -29,7 +29,7 @@ const NOTICE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_sec
 /// goes, and only once the other members suffice without the node.
 pub(super) async fn begin(config: &Config, data: &Arc<DataDir>, links: &Links) -> Result<(), StartError> {
     let note = Rebuilding::last(data).filter(|last| last.is_due(data));
-    let Some(note) = note.filter(|_| config.storage.corrupt_check_interval.is_some()) else { return Ok(()) };
+    let Some(note) = note.filter(|_| config.storage.auto_repair) else { return Ok(()) };
     let space = Space::open(data.root(), config.storage.disk_reserve_bytes)?;
     // A start that was interrupted may have left nothing but the note.
     if !rebuilding::is_empty(data) {
@@ -98,7 +98,7 @@ pub(super) fn instead_of(error: StartError, config: &Config, data: &DataDir) -> 
         !matches!(damage, StorageError::LogBehindState { .. }) || !rebuilding::has_log_elsewhere(data)
     };
     let damage = error.damage().filter(is_certain).cloned();
-    let Some(damage) = damage.filter(|_| config.storage.corrupt_check_interval.is_some()) else {
+    let Some(damage) = damage.filter(|_| config.storage.auto_repair) else {
         return error;
     };
     match start_again_over(data, &damage) {

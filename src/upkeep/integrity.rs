@@ -59,12 +59,15 @@ pub struct Integrity {
     watch: WatchHub,
 }
 
-/// Looks each `interval`, and when damage is met. Ends when Raft does, or when the node has gone.
-async fn run(integrity: Weak<Integrity>, interval: Duration, mut view: watch::Receiver<View>) {
+/// Checks the state hash every `interval`, if there is one, and reacts whenever the store reports
+/// corruption. Returns when Raft stops or the node is dropped.
+async fn run(integrity: Weak<Integrity>, interval: Option<Duration>, mut view: watch::Receiver<View>) {
     let begun = integrity
         .upgrade()
         .map(|integrity| (integrity.node.store.watch_damage(), integrity.node.soundness.is_damaged()));
     let Some((mut damage, is_damaged)) = begun else { return };
+    // Tokio treats a sleep of `Duration::MAX` as a deadline in the far future.
+    let interval = interval.unwrap_or(Duration::MAX);
     let mut pause = if is_damaged { SECOND_LOOK.min(interval) } else { interval };
     loop {
         tokio::select! {
@@ -111,7 +114,8 @@ impl Integrity {
             watch,
         });
         node.runtime.spawn(give_up_copy(Arc::downgrade(&integrity), view()));
-        if let Some(interval) = node.config.storage.corrupt_check_interval {
+        if node.config.storage.auto_repair {
+            let interval = node.config.storage.corrupt_check_interval;
             node.runtime.spawn(run(Arc::downgrade(&integrity), interval, view()));
             node.runtime.spawn(roster::keep(Arc::downgrade(node), view()));
             node.runtime.spawn(roster::keep_key(Arc::downgrade(node), node.store.watch_rules()));
@@ -234,7 +238,7 @@ impl Integrity {
     /// it.
     pub fn starts_again_after_failure(&self) -> bool {
         let met = self.node.store.damage().or_else(|| self.node.log.damage());
-        let Some(damage) = met.filter(|_| self.node.config.storage.corrupt_check_interval.is_some()) else {
+        let Some(damage) = met.filter(|_| self.node.config.storage.auto_repair) else {
             return false;
         };
         match start_again_over(&self.node.data, &damage) {
@@ -294,7 +298,7 @@ mod tests {
         let (data, copy) = (dir.path().join("data"), dir.path().join("data/corrupt"));
         let change = |config: &mut Config| {
             config.data_dir.clone_from(&data);
-            config.storage.corrupt_check_interval = None;
+            config.storage.auto_repair = false;
         };
         drop(Node::start_alone(NOWHERE, change));
         // Nobody knows any more when that was.
@@ -333,9 +337,33 @@ mod tests {
     }
 
     #[test]
+    fn auto_repair_works_without_the_periodic_hash_check() {
+        let node = Node::start_alone(NOWHERE, |config| {
+            config.storage.corrupt_check_interval = None;
+            config.storage.scrub_interval = None;
+        });
+        node.run(node.anyone().write(Command::put("k", "v"))).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !*node.replica.service.node.soundness.rebuilds.borrow() {
+            assert!(Instant::now() < deadline, "no repair was scheduled");
+            node.replica.store.note_damage(&damage());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    #[test]
+    fn auto_repair_decides_whether_a_node_restarts_after_corruption() {
+        for auto_repair in [true, false] {
+            let node = Node::start_alone(NOWHERE, |config| config.storage.auto_repair = auto_repair);
+            node.replica.store.note_damage(&damage());
+            assert_eq!(node.replica.service.upkeep.integrity.starts_again_after_failure(), auto_repair);
+        }
+    }
+
+    #[test]
     fn a_node_that_withdraws_serves_nobody() {
         // As if there were others, which nobody looks for.
-        let node = Node::start_alone(NOWHERE, |config| config.storage.corrupt_check_interval = None);
+        let node = Node::start_alone(NOWHERE, |config| config.storage.auto_repair = false);
         let (caller, service) = (node.anyone(), &node.replica.service);
         service.node.soundness.note_damage(&damage().to_string());
         let mut watches = caller.watches();

@@ -22,6 +22,8 @@ use crate::tasks;
 
 /// How long it may take to hand leadership over, and to end watches.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// Interval between repair attempts when the periodic hash check, whose interval they follow, is disabled.
+const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Damage that shows in two starts so shortly after each other is no error on the way from the disk.
 const SOON: Duration = Duration::from_secs(3_600);
 
@@ -100,7 +102,9 @@ impl Integrity {
             }
         }
         // The node may be needed meanwhile, and each attempt reads and sends a whole state.
-        if !soundness.asks_again(self.node.config.storage.corrupt_check_interval.unwrap_or_default()) {
+        if !soundness
+            .asks_again(self.node.config.storage.corrupt_check_interval.unwrap_or(REPAIR_RETRY_INTERVAL))
+        {
             return;
         }
         match self.prepare_to_mend(damage, &roster).await {

@@ -202,7 +202,7 @@ impl Node {
         command.args(["--http-addr", &self.doors.inner_http, "--grpc-addr", &self.doors.inner_grpc]);
         command.args(["--advertise-addr", self.advertised()]);
         for (name, value) in options {
-            command.arg(format!("--{name}")).arg(value);
+            command.arg(format!("--{name}={value}"));
         }
         if let Some(preload) = preload {
             let name = |name: &'static CStr| OsStr::from_bytes(name.to_bytes());

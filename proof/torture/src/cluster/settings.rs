@@ -62,7 +62,7 @@ impl Settings {
             ("request-timeout-ms", "2000"),
             ("learner-catch-up-timeout-ms", "10000"),
             // A difference between nodes is to be found by the harness, and not mended before.
-            ("corrupt-check-interval-ms", "0"),
+            ("auto-repair", "false"),
         ];
         Self {
             binary: binary.into(),

@@ -81,6 +81,7 @@ fn settings(series: &Series, folder: &Path, seed: u64, ports: Range<u16>) -> Set
         .option("write-buffer-bytes", &"1MiB")
         .option("block-cache-bytes", &"4MiB")
         .option("disk-reserve-bytes", &0)
+        .option("auto-repair", &true)
         .option("corrupt-check-interval-ms", &1_000)
         .option("scrub-interval-seconds", &3);
     Settings { ports, seed, is_supervised: true, ..settings }
