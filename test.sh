@@ -10,7 +10,7 @@
 #     checks      format, lints, and the shape of the source
 #     unit        the tests of every package
 #     nodes       the tests in tests/cluster, of real nodes that are killed, frozen and cut off
-#     cluster     the scenario: three real processes, driven with curl
+#     cluster     the scenario: three real processes, driven with curl; and the generated references
 #     mutants     each planted bug makes a test of the short suite fail
 #
 #     documents   the documentation of the code, its examples, and that the fuzz targets compile
@@ -121,6 +121,7 @@ nodes() {
 
 cluster() {
     step 'scenario' with_parts tests/scenario/cluster.sh "$BINARY"
+    step 'generated references are current' scripts/reference.py "$BINARY" --check
 }
 
 # Runs a script that tells its parts.

@@ -140,7 +140,8 @@ def render_command(command, common_options, common_codes, seen_notes):
     if takes_common:
         yield "Accepts the [common options](#common-options)."
     for note in command.notes:
-        if note in seen_notes:
+        # The examples of a pure command group repeat those of its subcommands.
+        if note in seen_notes or (note.startswith("Example") and not command.usage):
             continue
         seen_notes.add(note)
         if note.startswith("Example"):

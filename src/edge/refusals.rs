@@ -74,7 +74,7 @@ mod tests {
     fn a_bound_has_one_name_in_the_error_the_metric_and_the_manual() {
         let refusals = Refusals::new(7);
         let manual = include_str!("../../docs/how-to/operations.md");
-        let (_, table) = manual.split_once("| bound | it means | do |\n| --- | --- | --- |\n").unwrap();
+        let (_, table) = manual.split_once("| Limit | Meaning | Action |\n| --- | --- | --- |\n").unwrap();
         let rows = table.lines().map_while(|row| row.split('`').nth(1));
         assert_eq!(rows.collect::<Vec<_>>(), Bound::ALL.map(Bound::name));
         for bound in Bound::ALL {

@@ -343,7 +343,7 @@ async fn the_figures_are_those_that_etcd_tells_after_the_same_work() {
     }
     // Every name that the manual promises is served. A node alone has no peers.
     let (_, promised) =
-        include_str!("../../docs/how-to/monitoring.md").split_once("## With what is made for etcd").unwrap();
+        include_str!("../../docs/reference/metrics.md").split_once("## etcd-compatible metrics").unwrap();
     let is_name =
         |word: &&str| ["etcd_", "grpc_", "os_", "process_"].iter().any(|begin| word.starts_with(begin));
     for name in promised.split('`').filter(is_name).filter(|name| !name.contains("_peer_")) {

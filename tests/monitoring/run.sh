@@ -169,12 +169,12 @@ all_names_exist() {
     names_exist "$ETCD_WORK/kvorum.txt" $names && names_exist "$ETCD_WORK/etcd.txt" "${ETCD_NAMES[@]}"
 }
 
-# Every figure is explained in the table of docs/how-to/monitoring.md, where `kvorum_` is left out.
+# Every metric that a node serves is listed in docs/reference/metrics.md.
 all_figures_are_explained() {
     local name unexplained=0
     while read -r name; do
-        grep -qE "\`${name#kvorum_}[\`{]" "$ROOT/docs/how-to/monitoring.md" && continue
-        say "docs/how-to/monitoring.md does not explain $name"
+        grep -qE "\`${name}[\`{]" "$ROOT/docs/reference/metrics.md" && continue
+        say "docs/reference/metrics.md does not list $name"
         unexplained=1
     done < <(sed -n 's/^# TYPE \([^ ]*\) .*/\1/p' "$ETCD_WORK/kvorum.txt")
     return "$unexplained"
