@@ -76,8 +76,8 @@ def sentence(text):
 
 def parse_option(block):
     """Returns the signature, description and environment variable of one entry of a long help."""
-    signature, _, body = block.strip().partition("\n")
-    body, _, choices = body.partition("Possible values:")
+    signature, *body = re.split(r"\s{2,}", block.strip(), maxsplit=1)
+    body, _, choices = "".join(body).partition("Possible values:")
     values = re.findall(r"^\s+- ([^\s:]+)", choices, re.M)
     text = " ".join((body + " ".join(re.findall(r"^\s+(\[.*\])$", choices, re.M))).split())
     variable = re.search(r"\[env: (\w+)=?\]", text)
@@ -99,13 +99,12 @@ class Help:
         about, _, rest = run(binary, *path, "--help").partition("Usage: ")
         usage, *sections = re.split(r"\n\n(?=\S)", rest.rstrip())
         self.about = [sentence(escape(" ".join(part.split()))) for part in about.strip().split("\n\n")]
-        self.usage = [line.strip() for line in usage.splitlines() if "<COMMAND>" not in line]
         self.groups, self.commands, self.notes, self.exit_codes = {}, {}, [], []
         for section in sections:
             title, _, body = section.partition("\n")
             if title == "Exit codes:":
                 self.exit_codes = [" ".join(line.split()) for line in re.split(r"\n(?=  \S)", body)]
-            elif title.endswith(":") and re.match(r" +(-\w, --|--\w|[<[]).*\n {10}", body):
+            elif title in ("Arguments:", "Options:") or re.match(r"(  -\w, | {6})--\w", body):
                 options = map(parse_option, re.split(r"\n+(?= {2,6}\S)", body))
                 self.groups[title[:-1]] = [option for option in options if option[0] != "-h, --help"]
             elif title == "Commands:" or (not path and title.endswith(":") and title != "Options:"):
@@ -113,6 +112,7 @@ class Help:
                 self.commands[title[:-1]] = [name for name in names if name != "help"]
             else:
                 self.notes.append(section)
+        self.usage = [line.strip() for line in usage.splitlines() if not (self.commands and "<COMMAND>" in line)]
         self.options = [option for group in self.groups.values() for option in group]
 
 
@@ -145,8 +145,8 @@ def render_command(command, common_options, common_codes, seen_notes):
             continue
         seen_notes.add(note)
         if note.startswith("Example"):
-            yield "```sh\n" + textwrap.dedent(note.partition("\n")[2]) + "\n```"
-        elif "\n " in note:
+            yield "```text\n" + textwrap.dedent(note.partition("\n")[2]) + "\n```"
+        elif re.search(r"\n( |- )", note):
             yield f"```text\n{note}\n```"
         else:
             yield prose(escape(" ".join(note.split())))
