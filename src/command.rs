@@ -16,7 +16,7 @@ use twox_hash::XxHash3_64;
 
 use crate::access::{AccessChange, Author};
 use crate::codec::{DecodeError, Encode, Reader, Writer as _};
-use crate::config::CallKind;
+use crate::edge::bound::CallKind;
 
 mod alarm;
 mod entry;

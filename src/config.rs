@@ -36,13 +36,15 @@ use twox_hash::XxHash3_64;
 
 use crate::NodeId;
 use crate::command::FEATURE_LEVEL;
+pub use crate::edge::bound::CallKind;
 pub use archive::ArchiveConfig;
 pub use compaction::{CompactionMode, CompactionRetention, KeptHistory};
 pub use etcd::{
-    ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN, Entrance, EtcdNode, Founder, ListenAddr, Plan,
+    ETCD_FILES, ETCD_FILES_KEPT, ETCD_FILES_TAKEN, Entrance, EtcdNode, Founder, LEVEL, ListenAddr,
+    MINOR_LEVEL, Plan,
 };
 use file::read_file;
-pub use limit::{CallKind, EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST_VALUE_BYTES, RateLimit};
+pub use limit::{EACH, Limits, MOST_KEY_BYTES, MOST_REQUEST_BYTES, MOST_VALUE_BYTES, RateLimit};
 use named::{HOUR_MS, Named, named};
 pub use network::{NetworkConfig, ServingConfig};
 pub use options::{

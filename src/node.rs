@@ -27,7 +27,7 @@ use tokio::runtime::{Handle, Runtime};
 use self::listeners::Listeners;
 use self::servers::{Behind, Servers};
 use self::tls::Links;
-use crate::backups::offline::take_over_restored;
+use crate::backups::offline::take_over::take_over_restored;
 use crate::command::place_of;
 use crate::config::{Config, ConsoleMode};
 use crate::edge::connections::Connections;

@@ -54,6 +54,7 @@ thread_local! {
 
 /// Lets `world` decide from now on.
 pub fn install(world: Rc<dyn World>) {
+    crate::mvcc::SPAWN.get_or_init(|| |task| drop(spawn(task)));
     WORLD.set(Some(world));
 }
 

@@ -8,6 +8,11 @@ use std::time::Duration;
 use crate::NodeId;
 use crate::command::MemberCard;
 
+/// The release of etcd whose options and interface are served.
+pub const LEVEL: &str = "3.7.0";
+/// The same without its last number, as etcd tells the version of a cluster.
+pub const MINOR_LEVEL: &str = LEVEL.split_at(LEVEL.len() - ".0".len()).0;
+
 /// The folder in which an etcd keeps everything, within its data folder.
 pub const ETCD_FILES: &str = "member";
 /// The name of that folder from when a node takes a restored one over until the node is a member.

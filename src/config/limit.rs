@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::named::HOUR_MS;
 use super::{ConfigError, Options, named};
+use crate::edge::bound::CallKind;
 
 /// Largest request that nodes can pass on: in a message, among others or in the log.
 pub const MOST_REQUEST_BYTES: usize = 62 << 20;
@@ -91,38 +92,6 @@ impl Limits {
 
 /// The user of a limit that each caller has for itself.
 pub const EACH: &str = "*";
-
-/// Kinds of calls. Each has places of its own, so that none can take all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum CallKind {
-    /// Reads of single keys.
-    Reads,
-    /// Reads of ranges.
-    Ranges,
-    /// Changes of keys, and new leases.
-    Writes,
-    /// New watchers.
-    Watches,
-    /// The care for cluster and users: members, logins, compactions, alarms, and the ends of leases.
-    Administration,
-}
-
-impl CallKind {
-    /// All of them.
-    pub const ALL: [Self; 5] = [Self::Reads, Self::Ranges, Self::Writes, Self::Watches, Self::Administration];
-
-    /// The name in options, messages and figures.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Reads => "reads",
-            Self::Ranges => "ranges",
-            Self::Writes => "writes",
-            Self::Watches => "watches",
-            Self::Administration => "administration",
-        }
-    }
-}
 
 /// The most calls of a user that a node carries out in a second.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]

@@ -3,6 +3,8 @@
 //! Each has one name, which stands in the error, in the metric `requests_rejected_total` and in the table of
 //! `docs/how-to/operations.md`, "Overload".
 
+use serde::{Deserialize, Serialize};
+
 /// A bound that may refuse a call. The call was not carried out then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bound {
@@ -85,5 +87,37 @@ impl Bound {
     /// True if it holds back one caller, while the node has room for others.
     pub const fn is_one_callers(self) -> bool {
         matches!(self, Self::Share | Self::Rate | Self::User)
+    }
+}
+
+/// Kinds of calls. Each has places of its own, so that none can take all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CallKind {
+    /// Reads of single keys.
+    Reads,
+    /// Reads of ranges.
+    Ranges,
+    /// Changes of keys, and new leases.
+    Writes,
+    /// New watchers.
+    Watches,
+    /// The care for cluster and users: members, logins, compactions, alarms, and the ends of leases.
+    Administration,
+}
+
+impl CallKind {
+    /// All of them.
+    pub const ALL: [Self; 5] = [Self::Reads, Self::Ranges, Self::Writes, Self::Watches, Self::Administration];
+
+    /// The name in options, messages and figures.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Reads => "reads",
+            Self::Ranges => "ranges",
+            Self::Writes => "writes",
+            Self::Watches => "watches",
+            Self::Administration => "administration",
+        }
     }
 }

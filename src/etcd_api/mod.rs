@@ -76,7 +76,7 @@ pub use crate::edge::gate::MAX_STREAMED_BYTES;
 use crate::edge::origins::{Origin, Origins};
 
 /// The version of etcd whose interface is served, as `/version` and `Status` tell it.
-pub const ETCD_LEVEL: &str = crate::etcd_options::LEVEL;
+pub const ETCD_LEVEL: &str = crate::config::LEVEL;
 
 /// The bytes that a message may have beyond the request that it carries: field heads, headers, keys
 /// of the operations.

@@ -29,12 +29,7 @@ use self::flags::{FLAGS, Fate, Flag, Kind};
 pub use self::gateway::GatewayOptions;
 pub use self::refusal::Refusal;
 pub use self::settings::Launch;
-use crate::config::ServeArgs;
-
-/// The release of etcd whose options and interface are served.
-pub const LEVEL: &str = "3.7.0";
-/// The same without its last number, as etcd tells the version of a cluster.
-pub const MINOR_LEVEL: &str = LEVEL.split_at(LEVEL.len() - ".0".len()).0;
+use crate::config::{LEVEL, ServeArgs};
 
 /// A variable that many images set for themselves, and that would be one for the flag `--version`.
 const VERSION_VARIABLE: &str = "ETCD_VERSION";

@@ -39,6 +39,14 @@ const BATCHES_PER_RANGE: usize = 50;
 #[cfg(not(feature = "simulation"))]
 const FLUSH_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// A background task of the store in a simulation, which has no threads.
+#[cfg(feature = "simulation")]
+pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Spawns a task on the current simulated node, so that the task ends when that node crashes.
+#[cfg(feature = "simulation")]
+pub static SPAWN: std::sync::OnceLock<fn(Task)> = std::sync::OnceLock::new();
+
 /// The thread that removes. Dropping this ends it, in the middle of the work if
 /// need be.
 pub(super) struct Reclaimer {
@@ -177,7 +185,8 @@ impl Progress {
     fn start(self: &Arc<Self>, db: std::sync::Weak<Db>) {
         const LOOK: std::time::Duration = std::time::Duration::from_millis(200);
         let this = Arc::clone(self);
-        crate::tasks::spawn(async move {
+        let spawn = SPAWN.get().expect("the simulation sets `SPAWN` before it opens a store");
+        spawn(Box::pin(async move {
             loop {
                 tokio::time::sleep(LOOK).await;
                 let (wanted, is_idle) = {
@@ -192,7 +201,7 @@ impl Progress {
                     return;
                 }
             }
-        });
+        }));
     }
 
     /// Removes what is below `wanted`; answers whether to go on.

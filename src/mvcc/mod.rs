@@ -45,6 +45,8 @@ mod write;
 
 pub use crate::engine::{EngineOptions, MemoryUsage};
 pub use crate::keyspace::{KeyValue, Record};
+#[cfg(feature = "simulation")]
+pub use compaction::{SPAWN, Task};
 pub use foundation::Foundation;
 pub use merging::merge;
 pub use meter::{Extent, Meter};

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use crate::config::MINOR_LEVEL;
 use crate::config::{Config, Entrance, EtcdNode, JoinAs, ListenAddr, TlsIdentity};
 use crate::consensus::Consensus;
-use crate::etcd_options::MINOR_LEVEL;
 use crate::local::at_port;
 use crate::members::Members;
 use crate::members::census::Census;

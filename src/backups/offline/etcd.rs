@@ -32,7 +32,6 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kvorum_cli::counted;
 use kvorum_etcd_snapshot as etcd;
 use twox_hash::XxHash3_64;
 
@@ -44,12 +43,15 @@ use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, OLDEST_REVISION, Record, Store};
 use crate::store::apply::{granted, store_rules};
 
+/// Enough for one pass over a state, beside a node or two that run on the same machine.
+pub const OPTIONS: EngineOptions = EngineOptions::of(64 << 20, 64 << 20);
+
 /// Bytes of leases that are written at once.
 const LEASES_BATCH_BYTES: usize = 1 << 20;
 
 /// Why no state can be made of a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EtcdError {
+pub enum EtcdError {
     /// The file can't be opened.
     #[error("cannot open {}: {source}", path.display())]
     File {
@@ -132,7 +134,7 @@ pub(super) enum EtcdError {
 
 /// The demand on a snapshot's checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Checksum {
+pub enum Checksum {
     /// It must be there, and right.
     Needed,
     /// It must be right if it is there.
@@ -143,34 +145,34 @@ pub(super) enum Checksum {
 
 /// The state that was made of a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Built {
+pub struct Built {
     /// Its revision, which is the oldest that can be read.
-    pub(super) revision: i64,
+    pub revision: i64,
     /// The last revision in the file. Clients of the etcd have seen it, and later ones.
-    pub(super) last_revision: i64,
+    pub last_revision: i64,
     /// Its keys.
-    pub(super) keys: u64,
+    pub keys: u64,
     /// Its leases.
-    pub(super) leases: usize,
+    pub leases: usize,
     /// Its users.
-    pub(super) users: usize,
+    pub users: usize,
     /// Keys that are left out, since no node takes keys or values of that size.
-    pub(super) keys_left_out: usize,
+    pub keys_left_out: usize,
     /// Keys that have lost their lease, because that has ended since.
-    pub(super) keys_without_lease: usize,
+    pub keys_without_lease: usize,
     /// Leases that are left out, since no lease can have their ids.
-    pub(super) leases_left_out: usize,
+    pub leases_left_out: usize,
     /// Rights of roles that are left out, since they are to no key.
-    pub(super) rights_left_out: usize,
+    pub rights_left_out: usize,
     /// Alarms that were raised in the etcd, and are not here.
-    pub(super) alarms_left_out: usize,
+    pub alarms_left_out: usize,
     /// Whether the file was taken in spite of its checksum.
-    pub(super) has_wrong_checksum: bool,
+    pub has_wrong_checksum: bool,
 }
 
 impl Built {
     /// Sentences for the operator: one for each way in which the state differs from the etcd's.
-    pub(super) fn remarks(&self) -> Vec<String> {
+    pub fn remarks(&self) -> Vec<String> {
         let all = [
             (self.keys_left_out, "key", "left out, for no node takes keys or values of that size"),
             (self.keys_without_lease, "key", "of a lease that is gone: such keys stay until deleted"),
@@ -203,7 +205,7 @@ impl fmt::Display for Built {
 ///
 /// # Errors
 /// See [`EtcdError`]. The folder is of no use then.
-pub(super) fn build(
+pub fn build(
     file: &Path,
     into: &Path,
     to_revision: Option<i64>,
@@ -400,6 +402,12 @@ fn is_sound(main: i64, event: &etcd::Event) -> bool {
 fn members_key() -> Result<String, EtcdError> {
     let number = || getrandom::u64().map_err(|error| EtcdError::Random(error.to_string()));
     Ok(format!("{MEMBERS_KEY}{:016x}{:016x}", number()?, number()?))
+}
+
+/// Formats a count and its noun: "1 key", "2 keys".
+fn counted(count: u64, name: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {name}{plural}")
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@
 
 mod archived;
 mod choice;
-mod etcd;
+pub mod etcd;
 mod input;
 mod leap;
 mod loss;
@@ -33,19 +33,17 @@ mod recover;
 mod restore;
 mod site;
 mod source;
-mod take_over;
+pub mod take_over;
 #[cfg(test)]
 mod tests;
 
+use self::etcd::OPTIONS;
 use self::outcome::{FAILED, Failure, Format, USAGE, tell};
+use self::take_over::take_over_restored;
 use crate::config::Config;
-use crate::mvcc::EngineOptions;
 
 pub use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub use restore::{HELP as RESTORE_HELP, RestoreArgs};
-
-/// Enough for one pass over a state, beside a node or two that run on the same machine.
-const OPTIONS: EngineOptions = EngineOptions::of(64 << 20, 64 << 20);
 
 /// Carries out `kvorum restore`, prints what came of it and gives the exit code.
 pub fn restore(args: &RestoreArgs) -> u8 {
@@ -80,15 +78,6 @@ pub fn recover(args: &RecoverArgs) -> u8 {
 pub fn force_new_cluster(config: &Config) -> Result<(), String> {
     take_over_restored(config)?;
     recover::make_alone(&config.data_dir, config.id).map_err(in_one_line)
-}
-
-/// Makes a node's data folder of one that `etcdutl snapshot restore` has made, or goes on with that. Nothing
-/// happens to any other folder.
-///
-/// # Errors
-/// Why not, and what to do. The restored files are unchanged then.
-pub fn take_over_restored(config: &Config) -> Result<(), String> {
-    take_over::take_over(config).map_err(in_one_line)
 }
 
 fn in_one_line(Failure { message, hint, .. }: Failure) -> String {

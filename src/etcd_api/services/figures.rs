@@ -5,7 +5,7 @@
 //! too.
 
 use super::super::ETCD_LEVEL;
-use crate::etcd_options::MINOR_LEVEL;
+use crate::config::MINOR_LEVEL;
 use crate::metrics::Recast::{Gauge, Peer, Same};
 use crate::metrics::{Figures, Recast};
 use crate::service::{Service, Sight};
