@@ -40,6 +40,8 @@ THREADS=$((4 * $(nproc)))
 
 # The programs with tests, a line for each: package's folder, target's kind, its name, program.
 PROGRAMS=$STEPS_WORK/programs
+# The targets with the server's unit tests, by name and kind.
+SERVER_TARGETS=('kvorum_core lib' 'kvorum_mvcc lib' 'kvorum lib' 'kvorum bin')
 # The server for users. It is a copy, so that nothing that is built meanwhile replaces it, and so that
 # an older one can't stand in for one that does not build.
 BINARY=$STEPS_WORK/bin/kvorum
@@ -76,7 +78,7 @@ run_program() {
     (cd "$1" && exec "$2" --quiet --test-threads "$THREADS" "${@:3}")
 }
 
-# run_tests NAME KIND [ARGUMENT...]: the tests of one target of the server's package.
+# run_tests NAME KIND [ARGUMENT...]: the tests of one target.
 run_tests() {
     local program
     program=$(awk -F '\t' -v name="$1" -v kind="$2" '$2 == kind && $3 == name { print $4; exit }' "$PROGRAMS")
@@ -101,14 +103,23 @@ checks() {
 }
 
 unit() {
-    TMPDIR=$SCRATCH step 'tests of the server' run_tests kvorum lib
+    TMPDIR=$SCRATCH step 'tests of the server' server_tests
     step 'tests of the other packages' other_tests
+}
+
+server_tests() {
+    local target failed=0
+    for target in "${SERVER_TARGETS[@]}"; do
+        say "== $target"
+        run_tests "${target% *}" "${target#* }" || failed=1
+    done
+    ((!failed))
 }
 
 other_tests() {
     local folder kind name program failed=0
     while IFS=$'\t' read -r -u 4 folder kind name program; do
-        [[ "$name $kind" != 'kvorum lib' && "$name $kind" != 'cluster test' ]] || continue
+        [[ " ${SERVER_TARGETS[*]} cluster test " != *" $name $kind "* ]] || continue
         say "== $name"
         run_program "$folder" "$program" || failed=1
     done 4<"$PROGRAMS"
@@ -136,9 +147,9 @@ mutants() {
 # The test that tests/mutants.txt names for a bug must fail while that one is awake. `unit` shows that it
 # passes otherwise.
 catch_mutants() {
-    local mutant test missed=0
-    while read -r -u 4 mutant test; do
-        if [[ $(KVORUM_MUTANT=$mutant run_tests kvorum lib --exact "$test") != *'0 passed; 1 failed'* ]]; then
+    local mutant library test missed=0
+    while read -r -u 4 mutant library test; do
+        if [[ $(KVORUM_MUTANT=$mutant run_tests "$library" lib --exact "$test") != *'0 passed; 1 failed'* ]]; then
             say "$mutant is not caught by $test"
             missed=1
         fi
@@ -251,22 +262,23 @@ more() {
 
 # Cargo speaks for itself here, and compiles only what these tests need.
 tests_of() {
-    local file module cargo=(quick test -p kvorum)
+    local file module cargo=(quick test)
     [[ -e ${1-} ]] || die "usage: ./test.sh of FILE [NAME]; there is no file ${1-}"
     file=$(realpath --relative-to "$ROOT" "$1")
     cd "$ROOT"
     case $file in
-        src/main.rs) cargo+=(--bin kvorum) module= ;;
+        crates/bin/*) cargo+=(-p kvorum-bin --bin kvorum) module= && export TMPDIR=$SCRATCH ;;
+        crates/mvcc/*) cargo+=(-p kvorum-mvcc --lib) module= && export TMPDIR=$SCRATCH ;;
         # A module's tests lie in its file, or beside it in the folder that it shares with others.
-        src/*) cargo+=(--lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
-        tests/cluster/*) cargo+=(--test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
+        src/*) cargo+=(-p kvorum --lib) module=${file#src/} && module=${module%%[/.]*}:: && export TMPDIR=$SCRATCH ;;
+        tests/cluster/*) cargo+=(-p kvorum-bin --test cluster) module=${file#tests/cluster/} && module=${module%%[/.]*}:: ;;
         proof/fuzz* | proof/simulation*) die "$file has a workspace of its own; ./test.sh --help lists the parts" ;;
         # Alone, it asks less of its dependencies than the server does, so it has a build of them anyway.
         crates/* | proof/*)
             cargo=(cargo test --locked --tests --manifest-path "$(cut -d / -f 1,2 <<<"$file")/Cargo.toml") module= ;;
         *) die "no tests belong to $file alone; ./test.sh --help lists the parts of the suite" ;;
     esac
-    [[ $file == crates/* || $file == proof/* ]] || scripts/rocksdb.sh >/dev/null
+    [[ ${cargo[0]} == cargo ]] || scripts/rocksdb.sh >/dev/null
     "${cargo[@]}" --quiet -- --test-threads "$THREADS" "${2-$module}" | tee "$STEPS_WORK/output"
     grep -q '^test result: ok. [1-9]' "$STEPS_WORK/output" ||
         die "no test has '${2-$module}' in its path; give a NAME that one has, or run ./test.sh unit"

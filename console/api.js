@@ -1,6 +1,6 @@
 // Calls to the nodes, with the credentials of this tab. Errors are answers: nothing here throws.
 
-import { keep, kept, t } from './words.js';
+import { keep, kept, t } from './i18n.js';
 
 // TAB is where a login is kept: for this tab alone, until that is closed.
 const TAB = 'sessionStorage';

@@ -3,7 +3,7 @@
 
 import { alter, become, changes, get, logIn, session } from './api.js';
 import { badge, button, dialog, empty, field, form, h, icon, link, toast, update } from './dom.js';
-import { explain, keep, kept, language, speak, t } from './words.js';
+import { explain, keep, kept, language, speak, t } from './i18n.js';
 
 // PLACES are the screens, each with the letter that leads to it after `g`.
 const PLACES = { cluster: 'c', keys: 'k', history: 'h', live: 'l', leases: 'e', users: 'u', backups: 'b', load: 'o' };

@@ -2,7 +2,7 @@
 // be markup.
 
 import { keyOf, nameIn, shown } from './api.js';
-import { language, t } from './words.js';
+import { language, t } from './i18n.js';
 
 // LIVE are names of which the attribute is only the first value.
 const LIVE = ['value', 'checked', 'selected'];

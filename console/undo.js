@@ -7,7 +7,7 @@
 import { alter, call, changes, everywhere, get, keyOf, nameIn, nameOf, readable, session, shown } from './api.js';
 import { badge, button, count, empty, field, form, h, link, panel, sure, table, time, toast, undoing, update } from './dom.js';
 import { ask, bytesAt, compare } from './value.js';
-import { add, explain, keep, kept, t } from './words.js';
+import { add, explain, keep, kept, t } from './i18n.js';
 
 // A comparison holds up to KEYS keys and BYTES of values, and `kvorum undo` any number. ROWS are shown at a time.
 const [KEYS, BYTES, ROWS] = [1_000, 2 ** 25, 20];

@@ -3,7 +3,7 @@
 
 import { bytesOf, call } from './api.js';
 import { button, count, dialog, h } from './dom.js';
-import { add, explain, t } from './words.js';
+import { add, explain, t } from './i18n.js';
 
 // Beyond EDITS lines that differ, all between them count as changed. A message has up to FIELDS.
 const [EDITS, FIELDS] = [1_000, 20_000];

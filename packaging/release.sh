@@ -59,7 +59,7 @@ make_archive() {
 
 # crates ARCH: those that end up in the program.
 crates() {
-    (cd "$ROOT" && cargo tree --locked --quiet --package kvorum --edges normal,no-proc-macro --prefix none \
+    (cd "$ROOT" && cargo tree --locked --quiet --package kvorum-bin --edges normal,no-proc-macro --prefix none \
         --target "$1-unknown-linux-gnu" --format '{p}|{l}|') |
         # Old crates write "MIT/Apache-2.0". Kvorum's own have a path after their version.
         sed -nE '/^[^|]* \(\//d; s,/, OR ,g; s/^([^ ]+) v([^|]+)\|([^|]*)\|.*/library|\1|\2|\3|pkg:cargo\/\1@\2/p' |

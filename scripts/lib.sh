@@ -16,9 +16,10 @@ export CARGO_TARGET_DIR
 
 # The packages of a selection are always the same ones, so that cargo finds the features of its
 # last call and compiles nothing anew.
-SERVER=(--release --locked -p kvorum)
+# The libraries are named so that `build` can compile them before RocksDB is there to link.
+SERVER=(--release --locked -p kvorum-bin -p kvorum -p kvorum-cli)
 # shellcheck disable=SC2034  # read by the scripts that source this file
-FAULTS=(--release --locked -p kvorum -p kvorum-torture -p kvorum-torture-preload)
+FAULTS=("${SERVER[@]}" -p kvorum-torture -p kvorum-torture-preload)
 
 # shellcheck disable=SC2034  # read by the scripts that source this file
 KVORUM_BIN=$CARGO_TARGET_DIR/release/kvorum
@@ -168,7 +169,7 @@ quick() {
     # Clap finds contradictions among options only by its assertions.
     local folder package setting settings=(--config=profile.release.package.clap_builder.{opt-level=0,debug-assertions=true})
     # The file of proof/preload has no hash in its name, so there is room for one build of it.
-    for folder in "$ROOT"/crates/* "$ROOT"/proof/{bench,conformance,rig,scripted,torture} ''; do
+    for folder in "$ROOT"/crates/* "$ROOT"/proof/{conformance,mock-server,rig,torture} ''; do
         package=kvorum${folder:+-${folder##*/}}
         for setting in opt-level=0 incremental=true codegen-units=256; do
             settings+=(--config "profile.release.package.$package.$setting")

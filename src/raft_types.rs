@@ -8,10 +8,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::{RaftState, alias};
 use serde::{Deserialize, Serialize};
 
-use crate::{command, tasks};
-
-/// Identifies a node; no other member has it.
-pub type NodeId = u64;
+use crate::{NodeId, command, tasks};
 
 /// Where a node can be reached by its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, derive_more::Display)]

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::NodeId;
-use crate::openraft_network::carrier::Lost;
+use crate::openraft_network::http_client::Lost;
 use crate::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
 
 /// What decides everything that is left to chance.

@@ -10,55 +10,58 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Vocabulary: imported by all, importing only each other.
-const VOCABULARY: [&str; 16] = [
-    "access",
-    "codec",
-    "command",
-    "config",
-    "deadline",
-    "edge",
-    "error",
-    "etcd_options",
-    "keyspace",
-    "metrics",
-    "mutants",
-    "raft_types",
-    "simulation",
-    "supervisor",
-    "tasks",
-    "telemetry",
-];
+const VOCABULARY: [&str; 6] = ["admission", "config", "deadline", "raft_types", "simulation", "tasks"];
+
+/// Modules of the MVCC crate that `src/lib.rs` re-exports. The layers apply to them too.
+const REEXPORTED: [&str; 2] = ["mvcc", "engine"];
 
 /// Wiring: imports whatever it wires together, imported by none.
-const WIRING: [&str; 4] = ["lib", "main", "node", "replica"];
+const WIRING: [&str; 2] = ["lib", "node"];
 
 /// The modules that each other module may import besides the vocabulary. A lower line
 /// never imports a higher one, which `layers_only_import_downwards` holds this table to.
 const LAYERS: [(&str, &[&str]); 15] = [
-    ("tcp_gateway", &[]),
     ("network", &["service", "watch"]),
     ("etcd_api", &["service", "watch"]),
     (
         "service",
         &[
-            "upkeep",
+            "maintenance",
+            "integrity",
             "backups",
             "leases",
             "members",
             "consensus",
-            "local",
+            "context",
             "openraft_network",
             "watch",
             "store",
             "mvcc",
         ],
     ),
-    ("upkeep", &["backups", "members", "consensus", "local", "watch", "openraft_network", "store", "mvcc"]),
-    ("backups", &["members", "consensus", "local", "store", "mvcc", "engine"]),
-    ("leases", &["consensus", "local", "openraft_network", "store"]),
-    ("members", &["consensus", "local", "openraft_network", "store"]),
-    ("consensus", &["local", "openraft_network", "store"]),
-    ("local", &["openraft_network", "store", "mvcc"]),
+    (
+        "maintenance",
+        &[
+            "integrity",
+            "backups",
+            "members",
+            "consensus",
+            "context",
+            "watch",
+            "openraft_network",
+            "store",
+            "mvcc",
+        ],
+    ),
+    (
+        "integrity",
+        &["backups", "members", "consensus", "context", "watch", "openraft_network", "store", "mvcc"],
+    ),
+    ("backups", &["members", "consensus", "context", "store", "mvcc", "engine"]),
+    ("leases", &["consensus", "context", "openraft_network", "store"]),
+    ("members", &["consensus", "context", "openraft_network", "store"]),
+    ("consensus", &["context", "openraft_network", "store"]),
+    ("context", &["openraft_network", "store", "mvcc"]),
     ("openraft_network", &[]),
     ("watch", &["store", "mvcc"]),
     ("store", &["mvcc", "engine"]),
@@ -67,7 +70,13 @@ const LAYERS: [(&str, &[&str]); 15] = [
 ];
 
 /// Imports that the table does not allow, each with its reason.
-const EXCEPTIONS: [(&str, &str, &str); 5] = [
+const EXCEPTIONS: [(&str, &str, &str); 7] = [
+    ("src/simulation.rs", "mvcc", "the store is given the function that spawns its task"),
+    (
+        "src/admission/scan_limiter.rs",
+        "mvcc",
+        "a permit for a scan comes with the budget that the scan is charged to",
+    ),
     (
         "src/simulation.rs",
         "openraft_network",
@@ -97,22 +106,25 @@ const EXCEPTIONS: [(&str, &str, &str); 5] = [
 
 /// The places where a crate may be named: paths start with one of these.
 const CRATES: [(&str, &[&str]); 10] = [
-    ("rocksdb", &["src/engine/", "src/store/log"]),
+    ("rocksdb", &["crates/mvcc/src/engine/", "src/store/log/"]),
     ("actix_http", &["src/network/"]),
     ("actix_server", &["src/network/"]),
     ("actix_service", &["src/network/"]),
     ("actix_web", &["src/network/"]),
-    ("tonic", &["src/etcd_api/"]),
-    ("kvorum_archive", &["src/config/archive.rs", "src/backups/", "src/store/replay"]),
+    ("tonic", &["src/etcd_api/", "crates/core/src/grpc_status/"]),
+    (
+        "kvorum_archive",
+        &["src/config/archive.rs", "src/backups/", "src/store/replay/", "crates/bin/src/offline/"],
+    ),
     ("kvorum_etcd_proto", &["src/etcd_api/"]),
     (
         "kvorum_tls",
         &[
             "src/node/tls.rs",
-            "src/edge/sockets.rs",
+            "src/admission/sockets.rs",
             "src/network/",
             "src/etcd_api/",
-            "src/openraft_network/carrier.rs",
+            "src/openraft_network/http_client.rs",
         ],
     ),
     (
@@ -121,17 +133,18 @@ const CRATES: [(&str, &[&str]); 10] = [
             "src/store/",
             "src/openraft_network/",
             "src/service/",
-            "src/upkeep/",
+            "src/maintenance/",
+            "src/integrity/",
             "src/backups/",
             "src/leases/",
             "src/members/",
             "src/consensus/",
-            "src/local/",
+            "src/context.rs",
             "src/network/raft.rs",
             "src/raft_types.rs",
             "src/lib.rs",
-            "src/node.rs",
-            "src/replica.rs",
+            "src/node/mod.rs",
+            "src/node/replica.rs",
             "src/simulation.rs",
             // Only as a target in the default filter of the log.
             "src/config/options.rs",
@@ -140,6 +153,9 @@ const CRATES: [(&str, &[&str]); 10] = [
     ),
 ];
 
+/// The source of the server: its library, the two crates below it, and the binary.
+const SERVER: [&str; 4] = ["crates/bin/src", "crates/core/src", "crates/mvcc/src", "src"];
+
 /// The folders with source in Rust.
 const RUST_FOLDERS: [&str; 4] = ["src", "crates", "proof", "tests"];
 
@@ -147,26 +163,32 @@ const RUST_FOLDERS: [&str; 4] = ["src", "crates", "proof", "tests"];
 const OWN_WORKSPACES: [&str; 2] = ["proof/fuzz", "proof/simulation"];
 
 /// Folders whose files can be read one after the other.
-const READ_IN_TURN: [&str; 7] =
-    ["src/service", "src/local", "src/consensus", "src/members", "src/leases", "src/backups", "src/upkeep"];
+const READ_IN_TURN: [&str; 7] = [
+    "src/service",
+    "src/consensus",
+    "src/members",
+    "src/leases",
+    "src/backups",
+    "src/maintenance",
+    "src/integrity",
+];
 
 /// Files that give methods to a type of a file beside them. The list may only shrink.
-const STRAY_IMPLS: [&str; 16] = [
-    "src/mvcc/alarm.rs",
-    "src/mvcc/feature_level.rs",
-    "src/mvcc/foundation.rs",
-    "src/mvcc/lease.rs",
-    "src/mvcc/moment.rs",
-    "src/mvcc/proof.rs",
-    "src/mvcc/quota.rs",
-    "src/mvcc/range.rs",
-    "src/mvcc/readable.rs",
-    "src/mvcc/rewind.rs",
-    "src/mvcc/schema.rs",
-    "src/mvcc/txn.rs",
-    "src/mvcc/value.rs",
-    "src/mvcc/versions.rs",
-    "src/mvcc/view.rs",
+const STRAY_IMPLS: [&str; 15] = [
+    "crates/mvcc/src/alarm.rs",
+    "crates/mvcc/src/bulk_load.rs",
+    "crates/mvcc/src/dump.rs",
+    "crates/mvcc/src/feature_level.rs",
+    "crates/mvcc/src/lease.rs",
+    "crates/mvcc/src/quota.rs",
+    "crates/mvcc/src/range.rs",
+    "crates/mvcc/src/rewind.rs",
+    "crates/mvcc/src/salvage/skip_corrupt.rs",
+    "crates/mvcc/src/schema.rs",
+    "crates/mvcc/src/txn.rs",
+    "crates/mvcc/src/verify_hash.rs",
+    "crates/mvcc/src/versions.rs",
+    "crates/mvcc/src/view.rs",
     "src/watch/catch_up.rs",
 ];
 
@@ -304,7 +326,8 @@ fn may_import(path: &str, module: &str, target: &str) -> bool {
 #[test]
 fn modules_import_only_what_lies_below_them() {
     let sources = sources("src");
-    let modules: BTreeSet<String> = sources.iter().map(|source| source.module().to_owned()).collect();
+    let modules: BTreeSet<String> =
+        sources.iter().map(Source::module).chain(REEXPORTED).map(str::to_owned).collect();
     let known = |module: &str| {
         VOCABULARY.contains(&module)
             || WIRING.contains(&module)
@@ -384,7 +407,7 @@ fn implemented_type(line: &str) -> Option<&str> {
 /// A method needs no import, so a type with methods all over the source hides who depends on whom.
 #[test]
 fn methods_stand_in_the_file_of_their_type_or_in_its_folder() {
-    let sources: Vec<_> = sources("src").into_iter().filter(|source| !source.is_test()).collect();
+    let sources: Vec<_> = SERVER.into_iter().flat_map(sources).filter(|source| !source.is_test()).collect();
     let mut homes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for source in &sources {
         for name in source.text.lines().filter_map(defined_type) {
@@ -406,7 +429,7 @@ fn methods_stand_in_the_file_of_their_type_or_in_its_folder() {
 #[test]
 fn crates_appear_only_where_they_belong() {
     let mut wrong = Vec::new();
-    for source in sources("src").iter().filter(|source| !source.is_test()) {
+    for source in SERVER.into_iter().flat_map(sources).filter(|source| !source.is_test()) {
         let code = source.code();
         for (name, places) in CRATES {
             let named = !paths_from(&code, &format!("{name}::")).is_empty();
@@ -423,12 +446,32 @@ fn satellites_do_not_depend_on_the_server() {
     let mut manifests: Vec<_> =
         ["crates", "proof"].into_iter().flat_map(|folder| files(folder, "toml")).collect();
     manifests.retain(|manifest| !OWN_WORKSPACES.iter().any(|own| manifest.path.starts_with(own)));
+    manifests.retain(|manifest| manifest.path != "crates/bin/Cargo.toml");
     assert!(!manifests.is_empty(), "there are satellites");
     for manifest in manifests {
-        for heavy in ["rocksdb", "openraft", "actix-web"] {
+        for heavy in ["rocksdb", "openraft", "actix-web", "kvorum ="] {
+            let is_engine = manifest.path == "crates/mvcc/Cargo.toml" && heavy == "rocksdb";
             let depends = manifest.text.lines().any(|line| line.starts_with(heavy));
-            assert!(!depends, "{} depends on {heavy}", manifest.path);
+            assert!(!depends || is_engine, "{} depends on {heavy}", manifest.path);
         }
+    }
+}
+
+#[test]
+fn server_library_depends_on_neither_the_cli_nor_the_benchmark() {
+    let manifest = read(&root().join("Cargo.toml"));
+    for package in ["kvorum-bench =", "kvorum-cli =", "kvorum-client ="] {
+        let depends = manifest.text.lines().any(|line| line.starts_with(package));
+        assert!(!depends, "remove `{package} …` from Cargo.toml: editing it would recompile the server");
+    }
+}
+
+#[test]
+fn engine_imports_nothing_from_the_mvcc_store() {
+    for source in sources("crates/mvcc/src/engine").iter().filter(|source| !source.is_test()) {
+        let code = source.code();
+        let mut names = paths_from(&code, "crate::").into_iter().flat_map(first_names);
+        assert!(names.all(|name| name == "engine"), "{} imports from the layer above", source.path);
     }
 }
 
@@ -526,7 +569,7 @@ fn the_manual_and_the_server_avoid_phrases_that_nobody_says() {
     let pages = ["README.md", "CONTRIBUTING.md"].map(|page| read(&root().join(page)));
     let manual = ["md", "yml", "json"].into_iter().flat_map(|extension| files("docs", extension));
     let mut found = Vec::new();
-    for source in manual.chain(pages).chain(sources("src")) {
+    for source in manual.chain(pages).chain(SERVER.into_iter().flat_map(sources)) {
         let words = source.text.split_whitespace().filter(|word| !["\\", "//", "///", "//!"].contains(word));
         let text = words.collect::<Vec<_>>().join(" ").to_lowercase();
         for (phrase, instead) in better.iter().filter(|(phrase, _)| text.contains(phrase)) {

@@ -3,7 +3,7 @@
 
 import { get, nameOf, poll } from '../api.js';
 import { badge, code, count, field, h, head, icon, input, panel, quoted, s, span, time, undoing, update } from '../dom.js';
-import { add, describeMismatch, explain, t } from '../words.js';
+import { add, describeMismatch, explain, t } from '../i18n.js';
 
 const PAUSE = 10_000;
 const [SECOND, MINUTE, DAY] = [1_000, 60_000, 86_400_000];

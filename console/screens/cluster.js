@@ -3,7 +3,7 @@
 import { everywhere, get, originOf, poll, session, votesOf } from '../api.js';
 import { lineChart } from '../chart.js';
 import { badge, button, code, count, h, head, icon, panel, s, size, span, table, time, took, update } from '../dom.js';
-import { add, describeMismatch, explain, t } from '../words.js';
+import { add, describeMismatch, explain, t } from '../i18n.js';
 
 const PAUSE = 3_000;
 // The charts are as wide as the time that has figures, and at LEAST a minute. The last GAPS are told in words.

@@ -4,7 +4,7 @@ import { changes, get, nameOf, session, shown } from '../api.js';
 import { button, field, h, head, input, link, sure, time, toast, update } from '../dom.js';
 import { overview } from '../undo.js';
 import { ask, bytesAt, compare, put } from '../value.js';
-import { add, explain, t } from '../words.js';
+import { add, explain, t } from '../i18n.js';
 
 add('past.', {
   with: ['Compare with', '对比版本'],

@@ -4,7 +4,7 @@
 import { behind, call, changes, get, keyOf, nameIn, nameOf, readable, session, shown } from '../api.js';
 import { button, code, copy, dialog, empty, field, form, h, head, icon, input, link, offers, size, sure, time, toast, update } from '../dom.js';
 import { bytesIn, formOf, indent, put, readKey, textIn, valueView } from '../value.js';
-import { add, explain, t } from '../words.js';
+import { add, explain, t } from '../i18n.js';
 
 // STEP entries of a level are read at a time, by calls for up to MOST keys. SPARE rows stand beyond what is seen.
 const [STEP, MOST, SPARE] = [50, 1_000, 12];

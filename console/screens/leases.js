@@ -3,7 +3,7 @@
 
 import { call, get, nameOf, poll, readable, session, shown } from '../api.js';
 import { badge, button, code, count, empty, field, h, head, link, panel, span, sure, table, toast, update } from '../dom.js';
-import { add, explain, t } from '../words.js';
+import { add, explain, t } from '../i18n.js';
 import { preview } from './live.js';
 
 // PAUSE is the time between two looks at what there is.

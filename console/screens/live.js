@@ -3,7 +3,7 @@
 
 import { changes, follow, get, nameOf, poll, readable, session, shown, sleep } from '../api.js';
 import { badge, button, count, empty, field, h, head, input, link, offers, size, table, time, update } from '../dom.js';
-import { add, explain, t } from '../words.js';
+import { add, explain, t } from '../i18n.js';
 
 // MOST changes wait at a time, and as many are in the list.
 const MOST = 2_000;

@@ -3,7 +3,7 @@
 import { everywhere, get, nameOf, poll, readable, session, shown } from '../api.js';
 import { heatMap } from '../chart.js';
 import { button, clock, count, empty, h, head, link, table, update } from '../dom.js';
-import { add, explain, keep, kept, t } from '../words.js';
+import { add, explain, keep, kept, t } from '../i18n.js';
 
 const PAUSE = 5_000;
 // PART is the minutes of a column in the table.

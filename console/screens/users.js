@@ -2,7 +2,7 @@
 
 import { behind, call, changes, get, keyOf, nameIn, nameOf, poll, rangeOf, session, shown } from '../api.js';
 import { badge, button, code, dialog, field, form, h, head, panel, table, tool, update } from '../dom.js';
-import { add, explain, t } from '../words.js';
+import { add, explain, t } from '../i18n.js';
 
 const PAUSE = 5_000;
 // MOST users and roles are shown.

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_backup::{Header, LARGEST_PIECE};
+use kvorum_backup_format::{Header, LARGEST_PIECE};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::Backups;
@@ -22,8 +22,8 @@ use crate::NodeId;
 use crate::error::{Error, StorageError};
 use crate::mvcc::Store;
 use crate::store::apply::{stored_rules, with_rules};
+use crate::store::disk_space::Room;
 use crate::store::snapshot::StateCopy;
-use crate::store::space::Room;
 use crate::store::{Level, Space, StateMachineStore};
 
 /// Pieces that may wait to be taken.

@@ -4,15 +4,15 @@
 //! continuously, which `test_restore` proves by restoring it. None of it holds up a request.
 //! [`offline`] makes data folders of what these have left, on which no node runs yet.
 
-pub(crate) mod archivist;
+pub(crate) mod archiver;
 pub mod backup;
 pub mod etcd_export;
 #[cfg(not(feature = "simulation"))]
-pub mod offline;
+pub mod etcd_import;
 pub(crate) mod revision_times;
 pub mod status;
 
-mod listing;
+mod catalog_cache;
 mod start;
 #[cfg(not(feature = "simulation"))]
 mod test_restore;
@@ -22,14 +22,14 @@ use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use self::archivist::progress::Progress;
-use self::listing::Surveys;
+use self::archiver::progress::Progress;
+use self::catalog_cache::Surveys;
 use self::revision_times::Moments;
+use crate::admission::overload::Refusals;
 use crate::consensus::Consensus;
-use crate::edge::bound::Bound;
-use crate::edge::refusals::Refusals;
+use crate::context::LocalNode;
 use crate::error::Error;
-use crate::local::LocalNode;
+use crate::limit::Bound;
 use crate::members::Members;
 
 /// Snapshots that are made or read at once, and backups: each takes as much disk as the store.

@@ -7,12 +7,12 @@ use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
-use super::archivist::{Desk, Parts};
+use super::archiver::{Desk, Parts};
 use super::revision_times::Moments;
 use super::{Backups, EXPORTS_AT_ONCE};
-use super::{archivist, revision_times};
+use super::{archiver, revision_times};
+use crate::admission::overload::Refusals;
 use crate::config::ArchiveConfig;
-use crate::edge::refusals::Refusals;
 use crate::members::Members;
 
 impl Backups {
@@ -41,7 +41,7 @@ impl Backups {
         };
         node.runtime.spawn(revision_times::run(backups.moments.clone(), state));
         if let Some(options) = &node.config.archive {
-            archivist::work::start(backups.desk(options.clone()));
+            archiver::worker::start(backups.desk(options.clone()));
             #[cfg(not(feature = "simulation"))]
             node.runtime.spawn(test_restore::run(
                 Arc::downgrade(&backups),

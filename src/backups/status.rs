@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::Backups;
-use super::listing::{Listing, Site};
+use super::catalog_cache::{Listing, Site};
 use super::revision_times::unix_ms;
 use crate::deadline::millis;
 use crate::members::config_check::Mismatch;

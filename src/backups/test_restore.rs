@@ -20,10 +20,10 @@ use tokio::time::Instant;
 
 use self::restore::{Proven, Trial};
 use super::Backups;
-use super::listing::Surveys;
+use super::catalog_cache::Surveys;
 use super::revision_times::unix_ms;
 use crate::NodeId;
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 use crate::deadline::millis;
 use crate::tasks::Handle;
 

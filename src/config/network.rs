@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::named::HOUR_MS;
+use super::named_value::HOUR_MS;
 use super::{ConfigError, ConsoleMode, JoinAs, Options, named};
-use crate::edge::origins::ANY;
+use crate::admission::cors::ANY;
 
 /// The addresses at which a node is called, and those that it calls to join.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use super::named::HOUR_MS;
+use super::named_value::HOUR_MS;
 use super::{ConfigError, Options, PeerEncoding, named};
 
 /// A node's part in Raft.

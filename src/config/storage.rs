@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::named::HOUR_MS;
+use super::named_value::HOUR_MS;
 use super::{ByteSize, ConfigError, KeptHistory, Options, named};
 
 /// Smallest bound on the state, which takes a little without any key too.

@@ -1,19 +1,19 @@
 //! The backlog: writes that wait for their outcome on this node, and how long another one would wait.
 
-mod places;
+mod permits;
 
-pub(super) mod pace;
+pub(super) mod latency_estimate;
 
 use std::time::Duration;
 
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
-use self::pace::Pace;
-use self::places::{NoPlace, WritePlaces};
-use crate::edge::bound::Bound;
-use crate::edge::refusals::Refusals;
+use self::latency_estimate::Pace;
+use self::permits::{NoPlace, WritePlaces};
+use crate::admission::overload::Refusals;
 use crate::error::Error;
+use crate::limit::Bound;
 
 /// The writes that wait.
 pub(crate) struct Backlog {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::view::View;
+use super::raft_status::View;
 use super::write_queue::{Bounds, Fate, Waiting, WriteQueue};
 use crate::NodeId;
 use crate::command::Proposal;
-use crate::edge::inflight::InflightBytes;
+use crate::memory_budget::InflightBytes;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::{CallError, Purpose};

@@ -8,20 +8,20 @@
 //! more: a leader that lost its power says nothing on connections that are there.
 
 pub(crate) mod consistency;
-pub(crate) mod counters;
+pub(crate) mod metrics;
+pub(crate) mod raft_status;
 pub mod read_index;
 pub(crate) mod readiness;
-pub(crate) mod view;
 
 mod backlog;
-mod forwarded;
+mod catch_up_guard;
+mod failure_detector;
+mod forward_handler;
 mod forwarder;
-mod leadership;
+mod idempotency_clock;
 mod proposer;
+mod quorum_check;
 mod reads;
-mod refill;
-mod token_clock;
-mod vigil;
 mod write_queue;
 
 use std::sync::Arc;
@@ -33,18 +33,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::backlog::Backlog;
-use self::counters::ConsensusCounters;
+use self::failure_detector::Vigil;
+use self::idempotency_clock::TokenClock;
+use self::metrics::ConsensusCounters;
+use self::raft_status::{View, why_no_leader};
 use self::read_index::ReadIndex;
 use self::readiness::{Lookout, Readiness};
-use self::token_clock::TokenClock;
-use self::view::{View, why_no_leader};
-use self::vigil::Vigil;
 use self::write_queue::{Fate, WriteQueue};
+use crate::admission::controller::Gate;
 use crate::command::{Command, Outcome, Proposal, Write};
+use crate::context::LocalNode;
 use crate::deadline::Deadline;
-use crate::edge::gate::Gate;
 use crate::error::Error;
-use crate::local::LocalNode;
 use crate::openraft_network::forward::ForwardError;
 
 /// The first pause before asking again when nothing new is known of the leader. It is short because a
@@ -80,7 +80,7 @@ impl Consensus {
     pub(crate) fn start(node: &Arc<LocalNode>, gate: &Gate) -> Arc<Self> {
         let LocalNode { config, raft, store, data, transport, runtime, .. } = &**node;
         let counters = Arc::new(ConsensusCounters::default());
-        let view = view::follow(raft, runtime, Arc::clone(&counters));
+        let view = raft_status::follow(raft, runtime, Arc::clone(&counters));
         let clock = TokenClock::new(store.clone(), view.clone());
         let proposer = proposer::start(raft.clone(), clock, runtime, node.patience());
         let forwarder = forwarder::start(
@@ -315,8 +315,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::consensus::view::View;
-    use crate::replica::testing::{NOWHERE, Node};
+    use crate::consensus::raft_status::View;
+    use crate::node::replica::testing::{NOWHERE, Node};
     use crate::{StoredMembership, Vote};
     use openraft::ServerState;
     use std::time::Duration;

@@ -7,8 +7,8 @@ use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::WriteResult;
 use tokio::time::Instant;
 
-use super::token_clock::TokenClock;
-use super::view::leader_of;
+use super::idempotency_clock::TokenClock;
+use super::raft_status::leader_of;
 use super::write_queue::{Bounds, Waiting, WriteQueue};
 use crate::command::Proposal;
 use crate::openraft_network::forward::ForwardError;

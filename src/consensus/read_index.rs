@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::counters::ConsensusCounters;
 use super::forwarder::{to_forward_error, unless_deposed};
-use super::leadership::{Leadership, Unconfirmed};
-use super::view::View;
-use crate::local::LocalNode;
+use super::metrics::ConsensusCounters;
+use super::quorum_check::{Leadership, Unconfirmed};
+use super::raft_status::View;
+use crate::context::LocalNode;
 use crate::openraft_network::Transport;
 use crate::openraft_network::forward::{FORWARD, ForwardError, ForwardRequest, ForwardResponse};
 use crate::openraft_network::transport::Purpose;

@@ -12,7 +12,7 @@
 //! The task looks about once a second, and sends the voters no message for it.
 
 mod logging;
-mod verdict;
+mod state;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::logging::Chronicle;
-use self::verdict::Standing;
+use self::state::Standing;
+use super::raft_status::{View, why_no_leader};
 use super::read_index::ReadIndex;
-use super::view::{View, why_no_leader};
 use crate::error::Error;
 use crate::openraft_network::Suffrage;
 use crate::openraft_network::forward::ForwardError;

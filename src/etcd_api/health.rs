@@ -23,10 +23,10 @@ use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::ETCD_LEVEL;
-use super::envelope::Envelope;
-use super::traffic::Traffic;
+use super::grpc::metrics::Traffic;
+use super::grpc::request_context::Envelope;
+use crate::admission::connections::Pass;
 use crate::command::{Alarm, AlarmKind};
-use crate::edge::connections::Pass;
 use crate::metrics::{Figures, Form};
 use crate::service::Credentials;
 

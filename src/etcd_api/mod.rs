@@ -18,22 +18,9 @@
 //! requests of unusual ones before anybody else sees them. The interface, its JSON form, the routes and the
 //! table of methods are generated from the definitions in that crate.
 
-mod arriving;
-mod authority;
-mod connection;
-mod dispatch;
-mod door;
-mod envelope;
+mod grpc;
 mod health;
-mod interceptor;
-mod leaving;
-mod metered;
-mod refusals;
-mod server;
 pub mod services;
-mod strangers;
-mod traffic;
-mod waiting;
 mod websocket;
 
 #[cfg(test)]
@@ -58,22 +45,22 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError};
 
-use arriving::{Arriving, CallBytes, Upload, examined};
-pub use dispatch::Dispatch;
-pub use door::Door;
-use envelope::Envelope;
+pub use grpc::dispatch::Dispatch;
+use grpc::interceptor::Interceptor;
+pub use grpc::listener::Door;
+use grpc::metered_body::Metered;
+pub use grpc::metrics::Traffic;
+use grpc::request_body::{Arriving, CallBytes, Upload, examined};
+use grpc::request_context::Envelope;
+use grpc::response_body::Leaving;
+pub use grpc::server::{GrpcServer, ServerOptions};
 pub use health::Condition;
 use health::{Health, Probe};
-use interceptor::Interceptor;
-use leaving::Leaving;
-use metered::Metered;
-pub use server::{GrpcServer, ServerOptions};
-pub use traffic::Traffic;
 
-use crate::edge::client::Client;
-use crate::edge::gate::Gate;
-pub use crate::edge::gate::MAX_STREAMED_BYTES;
-use crate::edge::origins::{Origin, Origins};
+use crate::admission::client_info::Client;
+use crate::admission::controller::Gate;
+pub use crate::admission::controller::MAX_STREAMED_BYTES;
+use crate::admission::cors::{Origin, Origins};
 
 /// The version of etcd whose interface is served, as `/version` and `Status` tell it.
 pub const ETCD_LEVEL: &str = crate::config::LEVEL;
@@ -253,14 +240,15 @@ impl EtcdApi {
             if let Some(visit) = visit {
                 visit.end(response.status().as_str());
             }
-            let Some(size) = response.body().size_hint().exact().filter(|size| leaving::is_counted(*size))
+            let Some(size) =
+                response.body().size_hint().exact().filter(|size| grpc::response_body::is_counted(*size))
             else {
                 return Ok(response);
             };
             Ok(if bytes.grow(usize::try_from(size).unwrap_or(usize::MAX)) {
                 response.map(|body| Body::new(Leaving::counted(body, name, bytes, connection)))
             } else {
-                gateway::failed(&leaving::unanswered(name, &bytes))
+                gateway::failed(&grpc::response_body::unanswered(name, &bytes))
             })
         })
     }

@@ -27,10 +27,10 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use tokio_util::io::InspectReader;
 use tonic::body::Body;
 
-use super::envelope::Envelope;
+use super::grpc::request_context::Envelope;
 use super::{EtcdApi, MAX_STREAMED_BYTES};
-use crate::edge::connections::Standing;
-use crate::edge::origins::Origins;
+use crate::admission::connections::Standing;
+use crate::admission::cors::Origins;
 
 /// Requests that may wait to be taken.
 const REQUESTS_AHEAD: usize = 1;

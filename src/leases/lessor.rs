@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::clock::{LeaseClock, Step};
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;
 use crate::store::lease_table::Upcoming;

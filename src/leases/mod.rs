@@ -19,13 +19,13 @@ use tokio::time::timeout_at;
 
 use self::lessor::Leader;
 use self::renewals::{LeaseRenewed, Renew, Renewals, Renewed};
+use crate::admission::overload::Refusals;
 use crate::command::{AlarmKind, Command, Outcome, OutcomeResult, Write};
 use crate::consensus::Consensus;
 use crate::consensus::read_index::Reader;
+use crate::context::LocalNode;
 use crate::deadline::Deadline;
-use crate::edge::refusals::Refusals;
 use crate::error::Error;
-use crate::local::LocalNode;
 use crate::metrics::Counter;
 use crate::mutants::Mutant;
 use crate::openraft_network::forward::ForwardError;

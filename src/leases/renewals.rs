@@ -11,9 +11,9 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::edge::bound::Bound;
-use crate::edge::refusals::Refusals;
+use crate::admission::overload::Refusals;
 use crate::error::Error;
+use crate::limit::Bound;
 use crate::tasks::Handle;
 
 /// Keep-alives that may wait; beyond that they are refused.

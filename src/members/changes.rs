@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Members;
-use super::greeting::Introduction;
+use super::handshake::Introduction;
 use super::learners::check_member;
 use super::status::STATUS_TIMEOUT;
 use super::voters::in_progress;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::Members;
 use crate::command::Write;
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 
 /// Pause between two looks at who runs which release.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::sync::watch;
 
 use crate::Raft;
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 
 /// How long whoever began a change has for its second step.
 const PATIENCE: Duration = Duration::from_secs(2);

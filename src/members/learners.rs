@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Members;
-use super::greeting::{Introduction, unreachable};
+use super::handshake::{Introduction, unreachable};
 use super::progress::{POLL, coming_voters, lacks_little};
 use crate::error::Error;
 use crate::openraft_network::forward::ManageRequest;

@@ -9,36 +9,33 @@
 //! 4. `census`, `founding`, `join_request`, `promotion`, `cards`, `moves`, `certificate`, `feature_level`,
 //!    `config_check` and `list`: the users of all that.
 
-pub(crate) mod calls;
-pub(crate) mod census;
+pub(crate) mod admin_rpc;
+pub(crate) mod bootstrap;
 pub mod changes;
 pub mod config_check;
-pub mod greeting;
-pub(crate) mod join_request;
+pub mod handshake;
 pub mod list;
 pub(crate) mod progress;
 pub mod status;
 pub(crate) mod voters;
 
-mod cards;
-mod certificate;
+mod attributes;
+mod cert_expiry;
 mod client_addrs;
 mod feature_level;
-mod founding;
-mod invitation;
 mod joint_consensus;
 mod leader_transfer;
 mod learners;
-mod moves;
 mod promotion;
 mod quorum;
 mod reconnect;
+mod update_address;
 
 use std::sync::{Arc, OnceLock};
 
 use self::client_addrs::ClientAddrs;
 use crate::consensus::Consensus;
-use crate::local::LocalNode;
+use crate::context::LocalNode;
 use crate::store::data_dir::{ClusterId, Marker};
 
 /// This node's part in the membership.
@@ -74,10 +71,10 @@ impl Members {
         });
         let weak = || Arc::downgrade(&members);
         node.runtime.spawn(feature_level::run(weak(), view()));
-        node.runtime.spawn(cards::run(weak(), view()));
-        node.runtime.spawn(moves::run(weak(), view()));
+        node.runtime.spawn(attributes::run(weak(), view()));
+        node.runtime.spawn(update_address::run(weak(), view()));
         node.runtime.spawn(promotion::run(weak(), members.promotion.watch()));
-        node.runtime.spawn(invitation::run(weak(), node.transport.clone(), view()));
+        node.runtime.spawn(bootstrap::rejoin::run(weak(), node.transport.clone(), view()));
         node.runtime.spawn(joint_consensus::run(node.raft.clone(), view()));
         node.runtime.spawn(reconnect::run(node.transport.clone(), view()));
         members

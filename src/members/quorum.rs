@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use super::Members;
-use super::greeting::Introduction;
+use super::handshake::Introduction;
 use crate::NodeId;
 use crate::error::Error;
 use crate::openraft_network::inbound::Refusal;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 use crate::openraft_network::Transport;
 use crate::openraft_network::transport::Purpose;
 

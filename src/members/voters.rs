@@ -13,10 +13,10 @@ use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use super::Members;
-use super::calls::CHANGE_TIMEOUT;
+use super::admin_rpc::CHANGE_TIMEOUT;
 use super::progress::{POLL, coming_voters, lacks_little};
 use super::quorum::Availability;
-use crate::consensus::view::leader_of;
+use crate::consensus::raft_status::leader_of;
 use crate::error::Error;
 use crate::{Member, NodeId, TypeConfig};
 

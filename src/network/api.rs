@@ -15,11 +15,11 @@ use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::call::{Call, RequestPermit};
 use super::error::{ErrorAnswer, Failure};
-use super::paced;
-use super::query::CONSISTENCY;
-use super::stamps::RetryHeaders;
+use super::http::query::CONSISTENCY;
+use super::http::request::{Call, RequestPermit};
+use super::http::streaming_body;
+use super::v1::stamps::RetryHeaders;
 use crate::command::Command;
 use crate::error::Error;
 use crate::mvcc::{Page, RangeQuery};
@@ -129,7 +129,7 @@ pub(super) async fn read(mut call: Call) -> Result<HttpResponse, Failure> {
     };
     let mut json = Vec::with_capacity(value.len() + r#"{"Ok":""}"#.len());
     serde_json::to_writer(&mut json, &ReadResponse { value }).expect("a string serialises into memory");
-    paced::answer(&call, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
+    streaming_body::answer(&call, permit, HttpResponse::Ok().content_type(ContentType::json()), json.into())
 }
 
 /// Read everything.
@@ -164,11 +164,11 @@ pub(super) async fn read_all(call: Call) -> Result<HttpResponse, Failure> {
     let (first, next) = render(call.caller(), &page, true)?;
     drop(page);
     match next {
-        None => paced::answer(&call, permit, &mut response, first),
+        None => streaming_body::answer(&call, permit, &mut response, first),
         Some(next) => {
             let mut rest = Rest { caller: call.caller().lasting(), at, next: Some(next), permit, excess: 0 };
             rest.count(&first)?;
-            Ok(paced::stream(&call, &mut response, first, stream::try_unfold(rest, Rest::page)))
+            Ok(streaming_body::stream(&call, &mut response, first, stream::try_unfold(rest, Rest::page)))
         }
     }
 }

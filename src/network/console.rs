@@ -18,9 +18,9 @@ use actix_web::http::header::{self, HeaderMap};
 use bytes::Bytes;
 use twox_hash::XxHash3_64;
 
-use super::call::OpenCall;
 use super::error::{ErrorAnswer, Failure};
-use super::etag::NO_CACHE;
+use super::http::etag::NO_CACHE;
+use super::http::request::OpenCall;
 use crate::config::ConsoleMode;
 
 /// The path of the page, and the beginning of those of its files.
@@ -63,7 +63,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "style.css",
         "undo.js",
         "value.js",
-        "words.js",
+        "i18n.js",
     ];
     files.map(|(path, content)| File { path, content, hash: XxHash3_64::oneshot(content) }).into()
 });

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::access::AccessRefusal;
-use crate::edge::origins::Refusal;
+use crate::admission::cors::Refusal;
+use crate::auth::AccessRefusal;
 use crate::error::{Error, whole_seconds};
 
 /// The store's revision that an answer reflects.
@@ -195,8 +195,8 @@ impl Failure {
             }
             Self::NotModified { mod_revision, revision } => {
                 headers.insert(REVISION, HeaderValue::from(*revision));
-                headers.insert(header::ETAG, super::etag::format(*mod_revision));
-                let (name, value) = super::etag::NO_CACHE;
+                headers.insert(header::ETAG, super::http::etag::format(*mod_revision));
+                let (name, value) = super::http::etag::NO_CACHE;
                 headers.insert(name, value);
             }
             Self::WrongPort { info, .. } => {
@@ -412,7 +412,7 @@ struct ErrorBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::edge::bound::Bound;
+    use crate::limit::Bound;
 
     #[test]
     fn long_messages_are_cut_between_characters() {

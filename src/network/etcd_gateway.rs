@@ -18,10 +18,10 @@ use hyper::body::{Body as _, Frame};
 use hyper::{HeaderMap, Method, Request, Response, Uri};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::connection::Connection;
-use super::{paced, pieces};
-use crate::edge::client::Client;
-use crate::edge::stall::STALL;
+use super::http::connection::Connection;
+use super::http::{body_channel, streaming_body};
+use crate::admission::client_info::Client;
+use crate::admission::slow_client::STALL;
 
 /// The paths under which the calls are mounted: their own, and those of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];
@@ -79,13 +79,13 @@ async fn call(calls: EtcdCalls, stall: Duration, request: HttpRequest, payload: 
     }
     // A long answer counts among the bytes in flight until its body is out.
     let length = body.size_hint().exact();
-    paced::carried(&request, &mut response, stall, length, BodyDataStream::new(body))
+    streaming_body::carried(&request, &mut response, stall, length, BodyDataStream::new(body))
 }
 
 /// The request in the vocabulary of the other front; `None` if it does not fit it.
 fn unpack(request: &HttpRequest, payload: Payload) -> Option<Request<EtcdBody>> {
     let made = |piece: Result<Bytes, _>| Some(piece.map(Frame::data).map_err(io::Error::other));
-    let body = ReceiverStream::new(pieces::carry(payload, PIECES_AHEAD, Duration::MAX, made));
+    let body = ReceiverStream::new(body_channel::carry(payload, PIECES_AHEAD, Duration::MAX, made));
     let mut call = Request::new(StreamBody::new(body).boxed_unsync());
     *call.method_mut() = Method::from_bytes(request.method().as_str().as_bytes()).ok()?;
     *call.uri_mut() = Uri::try_from(request.path()).ok()?;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::api::done;
-use super::call::Call;
 use super::error::{ErrorAnswer, Failure};
+use super::http::request::Call;
 use crate::NodeId;
 use crate::service::ClusterStatus;
 

@@ -31,46 +31,20 @@
 pub mod etcd_gateway;
 pub mod raft;
 
-mod access;
-mod alarms;
 mod api;
-mod backup;
-mod batch;
-mod call;
-mod changes;
-mod compaction;
-mod connection;
 mod console;
-mod cursor;
-mod entrance;
 mod error;
-mod etag;
-mod expectation;
-mod history;
-mod kv;
-mod leases;
-mod load;
+mod http;
 mod management;
-mod offload;
 mod openapi;
-mod operations;
-mod paced;
-mod pieces;
-mod place;
-mod query;
-mod quotas;
+mod quarantine;
 mod routes;
-mod server;
-mod stamps;
 mod status;
-mod traffic;
-mod txn;
-mod waiting;
-mod watch;
+mod v1;
 
 #[cfg(test)]
 mod tests;
 
-pub use server::{HttpOptions, HttpServer, bind, start, start_peer};
-pub use traffic::HttpTraffic;
-pub use waiting::answer_while_waiting;
+pub use http::metrics::HttpTraffic;
+pub use http::server::{HttpOptions, HttpServer, bind, start, start_peer};
+pub use quarantine::answer_while_waiting;

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};
 
-use super::call::Call;
 use super::error::Failure;
-use super::{
-    access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
-    quotas, stamps, status, txn, watch,
+use super::http::request::Call;
+use super::v1::{
+    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
 };
+use super::{api, console, management, status};
 
 /// The path of the page.
 const PAGE: &str = "/docs/";
@@ -32,11 +32,11 @@ const PAGE: &str = "/docs/";
         management::remove_member,
         management::transfer_leader, management::build_snapshot, backup::backup,
         backup::archive_status,
-        access::can, access::rules, alarms::list, alarms::disarm,
+        auth::can, auth::rules, alarms::list, alarms::disarm,
         quotas::list, quotas::get, quotas::set, quotas::remove,
-        status::health, status::ready, status::version, status::status, status::metrics, load::load,
+        status::health, status::ready, status::version, status::status, status::metrics, stats::load,
         status::metrics_text,
-        load::timeline,
+        stats::timeline,
         document, to_page, page, console::from_top, console::to_page, console::file,
     ),
     components(schemas(kv::CountAnswer, watch::ProgressMessage)),

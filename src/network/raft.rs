@@ -16,14 +16,14 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::connection::Connection;
 use super::error::Failure;
-use super::paced;
-use super::pieces;
-use crate::edge::stall::STALL;
+use super::http::body_channel;
+use super::http::connection::Connection;
+use super::http::streaming_body;
+use crate::admission::slow_client::STALL;
 use crate::error::Error;
 use crate::openraft_network::Inbound;
-use crate::openraft_network::traffic::Exchange;
+use crate::openraft_network::metrics::Exchange;
 use crate::openraft_network::wire::MAX_FRAME_BYTES;
 use crate::service::Service;
 use crate::service::peers::{PATHS, PATIENCE, PeerAnswer, PeerCall};
@@ -78,7 +78,9 @@ async fn serve(
     response.insert_header((CONTENT_TYPE, content_type));
     match answer {
         PeerAnswer::Whole(body) => response.body(body),
-        PeerAnswer::Held(body, counted) => paced::held(&request, STALL, &mut response, body, counted),
+        PeerAnswer::Held(body, counted) => {
+            streaming_body::held(&request, STALL, &mut response, body, counted)
+        }
         PeerAnswer::Stream(pieces, exchange) => {
             let pieces = ReceiverStream::new(pieces).inspect(move |piece| exchange.sent(piece.len()));
             response.streaming(pieces.map(Ok::<_, Infallible>))
@@ -116,7 +118,7 @@ impl PeerCall for HttpCall<'_> {
     }
 
     fn pieces(self, patience: Duration, exchange: Arc<Exchange>) -> mpsc::Receiver<Bytes> {
-        pieces::carry(self.payload, PIECES_AHEAD, patience, move |piece| {
+        body_channel::carry(self.payload, PIECES_AHEAD, patience, move |piece| {
             let piece = piece.ok()?;
             exchange.received(piece.len());
             Some(piece)

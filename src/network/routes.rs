@@ -17,14 +17,14 @@ use actix_web::{HttpRequest, HttpResponse, ResponseError as _, Route};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
-use super::call::{Call, OpenCall};
 use super::error::Failure;
-use super::traffic::{GONE, HttpTraffic, outcome_of};
-use super::{
-    access, alarms, api, backup, batch, changes, compaction, console, history, kv, leases, load, management,
-    openapi, quotas, stamps, status, txn, watch,
+use super::http::metrics::{GONE, HttpTraffic, outcome_of};
+use super::http::request::{Call, OpenCall};
+use super::v1::{
+    alarms, auth, backup, batch, changes, compaction, history, kv, leases, quotas, stamps, stats, txn, watch,
 };
-use crate::edge::visits::{Front, Visit, Visits};
+use super::{api, console, management, openapi, status};
+use crate::admission::request_tracker::{Front, Visit, Visits};
 
 /// The name in figures of the methods and paths that are not in the table.
 const OTHER: &str = "other";
@@ -97,8 +97,8 @@ impl Table {
         table.on(Method::GET, "/docs", openapi::to_page);
         table.on_tail(Method::GET, "/docs/{file}", openapi::page);
         table.on(Method::GET, "/v1/status", status::status);
-        table.on(Method::GET, "/v1/load", load::load);
-        table.on(Method::GET, "/v1/metrics/history", load::timeline);
+        table.on(Method::GET, "/v1/load", stats::load);
+        table.on(Method::GET, "/v1/metrics/history", stats::timeline);
         table.on(Method::POST, "/init", management::init);
         table.on(Method::POST, "/add-learner", management::add_learner);
         table.on(Method::POST, "/change-membership", management::change_membership);
@@ -108,8 +108,8 @@ impl Table {
         table.on(Method::POST, "/v1/snapshot", management::build_snapshot);
         table.on(Method::GET, "/v1/backup", backup::backup);
         table.on(Method::GET, "/v1/backup/status", backup::archive_status);
-        table.on(Method::GET, "/v1/auth/can", access::can);
-        table.on(Method::GET, "/v1/auth/policy", access::rules);
+        table.on(Method::GET, "/v1/auth/can", auth::can);
+        table.on(Method::GET, "/v1/auth/policy", auth::rules);
         table.on(Method::GET, "/v1/alarms", alarms::list);
         table.on(Method::DELETE, "/v1/alarms", alarms::disarm);
         table.on(Method::GET, "/v1/quotas", quotas::list);

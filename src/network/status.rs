@@ -8,8 +8,8 @@ use actix_web::http::header;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::call::{Call, OpenCall};
 use super::error::{ErrorAnswer, Failure};
+use super::http::request::{Call, OpenCall};
 use crate::metrics::Form;
 use crate::service::probes::no_leader;
 use crate::service::{Sight, Status};

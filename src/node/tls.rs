@@ -15,7 +15,7 @@ use kvorum_tls::{
 use super::StartError;
 use crate::command::place_of;
 use crate::config::{Config, TlsIdentity, TlsSide, TlsVersion};
-use crate::local::Addrs;
+use crate::context::Addrs;
 use crate::metrics::{Figures, Labels};
 use crate::openraft_network::Carrier;
 use crate::store::data_dir::DataDir;

@@ -30,8 +30,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::followers::Tracker;
-use super::traffic::Exchange;
+use super::log_loss_detector::Tracker;
+use super::metrics::Exchange;
 use super::transport::{AnswerBody, CallError, PeerBody, Purpose, Transport};
 use super::wire::{Encoding, FrameDecoder, encode_frame};
 use crate::{NodeId, TypeConfig};
@@ -286,7 +286,7 @@ mod tests {
 
     use super::*;
     use crate::store::data_dir::DataDir;
-    use crate::store::log_codec::LeaderId;
+    use crate::store::log::codec::LeaderId;
     use crate::{LogId, Vote};
 
     fn transport() -> Transport {

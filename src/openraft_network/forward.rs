@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::wire::WIRE_VERSION;
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, put_bytes, read_versioned};
 use crate::command::{Outcome, OutcomeResult, Proposal};
-use crate::edge::inflight::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
 use crate::error::Error;
-use crate::store::log_codec::read_log_id;
+use crate::memory_budget::{AnswerBytes, UNCOUNTED_ANSWER_BYTES};
+use crate::store::log::codec::read_log_id;
 use crate::{LogId, NodeId};
 
 /// `Content-Type` of forwarded writes and read-index requests.
@@ -136,21 +136,26 @@ impl ForwardResponse {
     }
 }
 
-impl Encode for Outcome {
+/// Marks the implementations of [`Encode`] for foreign types in forwarded responses. `K` is the marker of
+/// the type that they contain.
+#[derive(Debug)]
+pub struct InResponse<K = ()>(std::marker::PhantomData<K>);
+
+impl Encode<InResponse> for Outcome {
     /// As one byte string, so that it can be kept apart from the rest of an answer.
     fn encode_to(&self, out: &mut Vec<u8>) {
         put_bytes(out, &self.encode());
     }
 }
 
-impl Encode for (NodeId, String) {
+impl Encode<InResponse> for (NodeId, String) {
     /// A leader and its address.
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.field(&self.0).field(&self.1);
     }
 }
 
-impl<T: Encode> Encode for Result<T, ForwardError> {
+impl<K, T: Encode<K>> Encode<InResponse<K>> for Result<T, ForwardError> {
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
             Ok(value) => out.tag(0).field(value),
@@ -452,7 +457,7 @@ mod tests {
                 .collect();
             let response = ForwardResponse::Write { results, applied_index };
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
-            let leader = crate::store::log_codec::LeaderId { term: 7, node_id: 2 };
+            let leader = crate::store::log::codec::LeaderId { term: 7, node_id: 2 };
             let response = ForwardResponse::ReadLogId(index.clone().map(|index| LogId::new(leader, index)));
             prop_assert_eq!(ForwardResponse::decode(response.encode()), Ok(response));
             let response = ForwardResponse::Committed(index);

@@ -20,12 +20,12 @@ use openraft::storage::Snapshot;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::append_stream::send_answers;
-use super::members_key;
-use super::plausible::{Implausible, check_append, check_snapshot, check_transfer, check_vote};
+use super::metrics::Exchange;
+use super::peer_key;
 use super::snapshot_receiver::{ReceiveError, Received, receive};
-use super::suffrage::Suffrage;
-use super::traffic::Exchange;
 use super::transport::Transport;
+use super::validate::{Implausible, check_append, check_snapshot, check_transfer, check_vote};
+use super::vote_guard::Suffrage;
 use super::wire::{Encoding, FrameDecoder, Message, WireError};
 use crate::raft_types::{fit_one_log, look_at};
 use crate::store::data_dir::{ClusterId, DataDir, DataDirError, LogPosition};
@@ -317,7 +317,7 @@ impl Inbound {
         let Some(key) = key.filter(|_| !headers.knows_secret) else { return Ok(()) };
         let from = headers.from.and_then(|from| from.parse().ok()).unwrap_or_default();
         let given = headers.bearer.unwrap_or_default();
-        members_key::admits(key, given, from, (self.inner.data.node_id(), self.inner.suffrage.run()))
+        peer_key::admits(key, given, from, (self.inner.data.node_id(), self.inner.suffrage.run()))
             .then_some(())
             .ok_or(Refusal::Unauthorized)
     }

@@ -12,25 +12,25 @@
 //! counted as a vote.
 
 pub mod append_stream;
-pub mod carrier;
 pub mod connection;
-pub mod contacts;
 pub mod factory;
-pub mod followers;
 pub mod forward;
+pub mod http_client;
 pub mod inbound;
-pub mod members_key;
-pub mod plausible;
+pub mod log_loss_detector;
+pub mod metrics;
+pub mod peer_key;
+pub mod peer_status;
 pub mod snapshot_receiver;
 pub mod snapshot_sender;
-pub mod suffrage;
-pub mod traffic;
 pub mod transport;
+pub mod validate;
+pub mod vote_guard;
 pub mod wire;
 
-pub use carrier::Carrier;
 pub use connection::Peer;
 pub use factory::Network;
+pub use http_client::Carrier;
 pub use inbound::Inbound;
-pub use suffrage::{JoinError, Suffrage};
 pub use transport::Transport;
+pub use vote_guard::{JoinError, Suffrage};

@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_manifest::{Fault, Passing};
+use kvorum_rocksdb_manifest::{Fault, Passing};
 use tokio::sync::{mpsc, oneshot};
 use twox_hash::XxHash3_64;
 
@@ -23,8 +23,8 @@ use super::wire::{Encoding, FrameDecoder, SnapshotFile, SnapshotFrame, WireError
 use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::store::data_dir::sync_dir;
+use crate::store::disk_space::Room;
 use crate::store::snapshot::SnapshotDir;
-use crate::store::space::Room;
 use crate::{SnapshotMeta, Vote};
 
 /// How many bytes may be written before they are synced.

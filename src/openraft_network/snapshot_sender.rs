@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::body::Frame;
-use kvorum_manifest::Passing;
+use kvorum_rocksdb_manifest::Passing;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
@@ -32,7 +32,7 @@ use twox_hash::XxHash3_64;
 
 use super::append_stream::to_rpc_error;
 use super::inbound::Refusal;
-use super::traffic::Exchange;
+use super::metrics::Exchange;
 use super::transport::{PeerBody, Purpose, Transport};
 use super::wire::{Encoding, Message as _, SnapshotFile, SnapshotFrame, encode_frame};
 use crate::config::Config;

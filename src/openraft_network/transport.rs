@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
-pub use super::carrier::AnswerBody;
-use super::carrier::{Carrier, Lost, WRONG_PORT};
-use super::contacts::Contacts;
-use super::members_key;
-use super::traffic::{Exchange, PeerFigures, Traffic};
+pub use super::http_client::AnswerBody;
+use super::http_client::{Carrier, Lost, WRONG_PORT};
+use super::metrics::{Exchange, PeerFigures, Traffic};
+use super::peer_key;
+use super::peer_status::Contacts;
 use super::wire::{
     Encoding, HEADER_ADDR, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO, JSON,
     MAX_FRAME_BYTES,
@@ -126,7 +126,7 @@ impl CallError {
 
     /// True if the peer is there, and takes no connection since this node's certificate has ended.
     pub fn is_for_ended_certificate(&self) -> bool {
-        matches!(self, Self::Unreachable { reason, .. } if reason == super::carrier::OWN_EXPIRED)
+        matches!(self, Self::Unreachable { reason, .. } if reason == super::http_client::OWN_EXPIRED)
     }
 
     /// Returns the error for an operator who gave this address, if it is not the node's peer port.
@@ -245,11 +245,7 @@ impl Transport {
         let rules = self.inner.store.get()?.rules();
         let key = rules.members_key().or_else(|| self.spare_key())?;
         let runs = self.inner.runs.lock();
-        bearer(&members_key::pass(
-            key,
-            self.node_id(),
-            (target, runs.get(&target).map_or("", String::as_str)),
-        ))
+        bearer(&peer_key::pass(key, self.node_id(), (target, runs.get(&target).map_or("", String::as_str))))
     }
 
     /// Asks `target` for its run, after it has refused a pass. It may have been started anew.

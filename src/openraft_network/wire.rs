@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::codec::{DecodeError, Encode, Reader, Writer as _, read_versioned};
 use crate::config::MOST_REQUEST_BYTES;
-use crate::store::log_codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
+use crate::store::log::codec::{entry_size, read_entry, read_log_id, read_stored_membership, read_vote};
 use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// Version of every binary peer message.

@@ -44,25 +44,25 @@ use tokio::sync::OnceCell;
 
 pub use self::backups::BackupPlace;
 use super::Service;
-use super::credentials::{Credentials, fingerprint, parted};
+use super::auth::credentials::{Credentials, fingerprint, parted};
+use super::auth::jwt::SignedTokens;
 use super::probes::no_leader;
-use super::signed_tokens::SignedTokens;
 use crate::NodeId;
-use crate::access::{AccessRefusal, Author, Request, Rules};
+use crate::admission::client_info::Client;
+use crate::admission::connections::{Doorkeeper, Examination, Pass};
+use crate::admission::controller::{Asker, CallPermit};
+use crate::admission::request_tracker::{Timed, Visit};
+use crate::auth::{AccessRefusal, Author, Request, Rules};
 use crate::command::{Command, Idempotency, Txn, Write};
 use crate::config::{CallKind, Limits};
 use crate::consensus::consistency::Consistency;
 use crate::consensus::read_index::Reader;
+use crate::context::url;
 use crate::deadline::Deadline;
-use crate::edge::bound::Bound;
-use crate::edge::client::Client;
-use crate::edge::connections::{Doorkeeper, Examination, Pass};
-use crate::edge::gate::{Asker, CallPermit};
-use crate::edge::inflight::{AnswerBytes, Holder, InflightBytes, KnownHolder};
-use crate::edge::visits::{Timed, Visit};
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::local::url;
+use crate::limit::Bound;
+use crate::memory_budget::{AnswerBytes, Holder, InflightBytes, KnownHolder};
 use crate::mvcc::Room;
 
 /// Somebody who asks; clones ask for the same one.
@@ -825,8 +825,8 @@ impl fmt::Debug for Caller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{AccessChange, ROOT};
-    use crate::replica::testing::{NOWHERE, Node};
+    use crate::auth::{AccessChange, ROOT};
+    use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]
     fn a_password_counts_for_a_read_during_which_authentication_is_turned_on() {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::Service;
 use crate::NodeId;
 use crate::config::UNSET;
-use crate::consensus::view::View;
+use crate::consensus::raft_status::View;
 use crate::members::config_check::{BACKUP_TO, ConfigCheck, Report, SettingValue, describe};
 use crate::metrics::Figures;
 

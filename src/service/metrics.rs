@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use super::Service;
 use crate::NodeId;
-use crate::access::Author;
+use crate::admission::client_info::Client;
+use crate::auth::Author;
 use crate::deadline::Deadline;
-use crate::edge::client::Client;
 use crate::keyspace::{KeyRange, RangeRequest};
 use crate::metrics::Figures;
 use crate::mvcc::{Meter, Room, Store};
-use crate::openraft_network::traffic::PeerFigures;
+use crate::openraft_network::metrics::PeerFigures;
 
 /// The figures of a node that only etcd's port tells.
 #[derive(Debug)]

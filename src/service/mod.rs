@@ -2,7 +2,7 @@
 //!
 //! A front shows a call's credentials and gets a [`Caller`], which asks who may and hands the work to one of
 //! five parts: [`consensus`](crate::consensus), [`members`](crate::members), [`leases`](crate::leases),
-//! [`backups`](crate::backups) and [`upkeep`](crate::upkeep). Fronts get answers or an
+//! [`backups`](crate::backups) and [`upkeep`](crate::maintenance). Fronts get answers or an
 //! [`Error`](crate::error::Error), and need not know who leads. The service knows no protocol.
 //!
 //! Two things need no caller: the state of the node as [`probes`] tell it, and the calls of [`peers`].
@@ -15,25 +15,21 @@ pub mod stamps;
 pub mod status;
 pub mod writes;
 
-mod check;
+mod auth;
 mod config_monitor;
-mod credentials;
-mod first_root;
-mod login;
-mod logins;
-mod openings;
-mod passwords;
-mod prefix_load;
-mod signed_tokens;
+mod hot_prefixes;
+mod metrics_history;
+mod security_warnings;
 mod stats;
-mod timeline;
+mod validate;
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::logins::Logins;
+use self::auth::authenticator::Logins;
 use self::stats::Stats;
+use crate::admission::controller::Gate;
 use crate::backups::Backups;
 pub use crate::backups::backup::{BACKUP_HELD_BYTES, Backup};
 pub use crate::backups::etcd_export::{EtcdExport, EtcdSnapshot};
@@ -41,31 +37,30 @@ pub use crate::backups::status::{ArchiveMoment, ArchiveWindow, BackupStatus, Tes
 use crate::consensus::Consensus;
 pub use crate::consensus::consistency::Consistency;
 pub use crate::consensus::readiness::Contact;
-use crate::edge::gate::Gate;
+use crate::context::LocalNode;
+pub use crate::integrity::{Call, Waiting, start_again_over};
 use crate::leases::Leases;
 pub use crate::leases::renewals::LeaseRenewed;
-use crate::local::LocalNode;
+use crate::maintenance::Upkeep;
+pub use crate::maintenance::snapshots::SnapshotInfo;
 use crate::members::Members;
+pub use crate::members::bootstrap::join::{Application, NotTakenIn};
 use crate::members::config_check::ConfigCheck;
-pub use crate::members::join_request::{Application, NotTakenIn};
 pub use crate::members::list::ClusterMember;
 pub use crate::members::status::{RaisedAlarm, Status};
-use crate::upkeep::Upkeep;
-pub use crate::upkeep::integrity::{Call, Waiting, start_again_over};
-pub use crate::upkeep::snapshots::SnapshotInfo;
 use crate::watch::{WatchHub, WatchOptions};
+pub use auth::credentials::Credentials;
+pub use auth::jwt::SignedTokens;
 pub use caller::history::{KeyHistory, NotedMoment};
 pub use caller::leases::{LeaseGranted, LeaseStatus, MAX_LEASE_TTL};
 pub use caller::users::SeenRules;
 pub use caller::watches::{NotWatched, Watches};
 pub use caller::{BackupPlace, Caller};
-pub use credentials::Credentials;
+pub use hot_prefixes::{LoadByPrefix, PrefixLoad};
 pub use metrics::{Sight, Vitals};
-pub use openings::Reach;
-pub use prefix_load::{LoadByPrefix, PrefixLoad};
-pub use signed_tokens::SignedTokens;
+pub use metrics_history::{STEP_MS, StepFigures, TimelineStep};
+pub use security_warnings::Reach;
 pub use status::{ClusterStatus, Identity, MemberStatus, StateHash};
-pub use timeline::{STEP_MS, StepFigures, TimelineStep};
 
 /// The node's service: the parts that do the work, and what it takes to let callers in.
 pub struct Service {
@@ -116,7 +111,7 @@ impl Service {
             config_check: Mutex::default(),
         });
         if service.node.awaits_root() {
-            service.node.runtime.spawn(first_root::run(Arc::downgrade(&service)));
+            service.node.runtime.spawn(auth::initial_root::run(Arc::downgrade(&service)));
         }
         service
     }

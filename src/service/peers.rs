@@ -17,12 +17,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 
 use super::Service;
-use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
+use crate::memory_budget::AnswerBytes;
 use crate::openraft_network::Inbound;
 use crate::openraft_network::forward::{FORWARD, ForwardRequest, ManageError, ManageRequest, ManageResponse};
 use crate::openraft_network::inbound::{Headers, Refusal, Sender};
-use crate::openraft_network::traffic::Exchange;
+use crate::openraft_network::metrics::Exchange;
 use crate::openraft_network::transport::{GREETING, JOIN};
 use crate::openraft_network::wire::{
     BINARY, BINARY_STREAM, Encoding, HEADER_CLUSTER, HEADER_CONFIRM, HEADER_FROM, HEADER_REFILL, HEADER_TO,

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::openings::Reach;
-use super::prefix_load::Heat;
-use super::timeline::Timeline;
+use super::hot_prefixes::Heat;
+use super::metrics_history::Timeline;
+use super::security_warnings::Reach;
+use crate::admission::request_tracker::SlowRequests;
 use crate::config::LoggingConfig;
-use crate::edge::visits::SlowRequests;
 use crate::error::Error;
 use crate::metrics::{Counter, Figures, Histogram};
 

@@ -91,7 +91,7 @@ impl Service {
     }
 
     /// This node's account of itself.
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         let metrics = self.node.metrics();
         let store = self.node.store.store();
         let (revision, hash) = with_rules(store.state_hash(), self.node.store.rules().hash());

@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
     use crate::command::FEATURE_LEVEL;
-    use crate::replica::testing::{NOWHERE, Node};
+    use crate::node::replica::testing::{NOWHERE, Node};
 
     #[test]
     fn command_is_rejected_until_the_cluster_has_its_feature_level() {

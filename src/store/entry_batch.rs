@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
-use super::applied::Applied;
+use super::applied_state::Applied;
 use super::apply::{self, Access, Context, Decoded};
-use crate::access::Rules;
+use crate::auth::Rules;
 use crate::command::{Outcome, OutcomeResult};
 use crate::error::StorageError;
 use crate::mvcc::{Store, WriteSession};

@@ -5,51 +5,32 @@
 //! them to the MVCC store and leans on the log for durability.
 
 pub mod apply;
-pub mod damage;
+pub mod auth_tokens;
 pub mod data_dir;
+pub mod disk_space;
+pub mod event_cache;
 pub mod lease_table;
-pub mod log_codec;
-pub mod log_metrics;
-pub mod log_store;
-pub mod rebuilding;
-pub mod recent;
-pub mod refounding;
+pub mod log;
+pub mod recovery;
 pub mod replay;
-pub mod roster;
-#[cfg(not(feature = "simulation"))]
-pub mod salvage;
 pub mod snapshot;
-pub mod space;
 pub mod state_machine;
-pub mod state_recovery;
-pub mod survivor;
-pub mod token_table;
 
-mod applied;
+mod applied_state;
 mod entry_batch;
 mod generation;
-#[cfg(not(feature = "simulation"))]
-mod log_audit;
-mod log_cache;
-mod log_db;
-#[cfg(not(feature = "simulation"))]
-mod log_remains;
-mod log_sizes;
-#[cfg(not(feature = "simulation"))]
-mod log_synced;
-mod log_writer;
-mod slow;
+mod slow_warning;
 
 #[cfg(test)]
 mod tests;
 
 pub use crate::engine::Reading;
 pub use apply::{KEYS_IN_PART, MAX_ANSWER_BYTES, MAX_LEASES_ENDED};
+pub use disk_space::{Allowance, Level, Space};
+pub use event_cache::{RecentEvents, Since};
 pub use lease_table::LeaseTable;
-pub use log_metrics::LogMetrics;
-pub use log_store::{
+pub use log::metrics::LogMetrics;
+pub use log::{
     FatalHook, LogOptions, LogReader, RocksLogStore, exit_at_once, exit_by, exit_on_failure, stop_catching,
 };
-pub use recent::{RecentEvents, Since};
-pub use space::{Allowance, Level, Space};
 pub use state_machine::{Milestone, StateMachineStore};

@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvorum_backup::Header;
-use kvorum_manifest::Fault;
+use kvorum_backup_format::Header;
+use kvorum_rocksdb_manifest::Fault;
 
-use super::applied::Applied;
-use super::damage::Damage;
+use super::applied_state::Applied;
 pub(super) use super::data_dir::remove_dir;
 use super::data_dir::sync_dir;
+use super::recovery::corruption_reports::Damage;
 use crate::SnapshotMeta;
 use crate::engine::{EngineOptions, check_files};
 use crate::error::StorageError;
@@ -191,13 +191,13 @@ pub struct StateCopy {
 }
 
 impl StateCopy {
-    /// Hands all of a backup of it to `send`, as [`kvorum_backup::pack`] does. Files that are not what was
+    /// Hands all of a backup of it to `send`, as [`kvorum_backup_format::pack`] does. Files that are not what was
     /// written to them end it: they are damage of this node, and nothing that anybody should keep.
     ///
     /// # Errors
-    /// As [`kvorum_backup::pack`].
+    /// As [`kvorum_backup_format::pack`].
     pub fn pack(&self, header: &Header, send: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        kvorum_backup::pack(self.files.path(), header, send).map_err(|error| {
+        kvorum_backup_format::pack(self.files.path(), header, send).map_err(|error| {
             let fault = error.get_ref().and_then(|inner| inner.downcast_ref::<Fault>());
             let damage = fault.map(|fault| StorageError::faulty(&self.state, fault).into());
             let error = damage.unwrap_or(error);

@@ -5,14 +5,14 @@
 //! the state must be after it.
 
 mod crash;
+mod determinism;
 mod lifecycle;
+mod openraft_suite;
 mod power_loss;
+mod quorum_loss;
 mod replay;
-mod replicas;
 mod snapshots;
-mod suite;
-mod survivors;
-mod watched;
+mod watch_hub;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,16 +30,16 @@ use tokio::sync::watch;
 
 use super::StateMachineStore;
 use super::data_dir::DataDir;
-use super::log_codec::{LeaderId, Payload};
+use super::log::codec::{LeaderId, Payload};
 use super::snapshot::SnapshotDir;
-use crate::access::AccessChange;
+use crate::auth::AccessChange;
 use crate::command::{
     Alarm, AlarmKind, Command, Compare, Condition, DeleteOp, Idempotency, Op, Proposal, PutOp, Relation,
     Target, Txn, Write,
 };
-use crate::edge::inflight::InflightBytes;
 use crate::engine::{Db, EngineOptions, FamilySpec, Journal, Scan, Workload};
 use crate::keyspace::{KeyRange, RangeRequest};
+use crate::memory_budget::InflightBytes;
 use crate::mvcc::{Meter, Room, Store};
 use crate::{Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership};
 

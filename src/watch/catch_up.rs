@@ -10,13 +10,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::counters::count;
 use super::hub::{Hub, past, retry_later, unsynced_key};
 use super::index::Index;
+use super::metrics::count;
 use super::queue::Queue;
 use super::watcher::{Place, Watcher};
 use crate::mvcc::{ReadError, RevisionEvents};
-use crate::store::recent::retained_bytes;
+use crate::store::event_cache::retained_bytes;
 
 /// Sessions that are served along with the one at the head of the line.
 const SESSIONS_PER_TURN: usize = 128;

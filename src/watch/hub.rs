@@ -11,8 +11,8 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::catch_up::{self, ReadSize};
-use super::counters::{Counters, WatchCounters, count, get};
 use super::index::Index;
+use super::metrics::{Counters, WatchCounters, count, get};
 use super::queue::Queue;
 use super::watcher::{Place, Watcher};
 use super::{CancelReason, History, WatchOptions, WatchRefusal, WatchRequest, WatchSession};
@@ -20,7 +20,7 @@ use crate::error::StorageError;
 use crate::mutants::Mutant;
 use crate::mvcc::{OLDEST_REVISION, ReadError, RevisionEvents};
 use crate::store::Since;
-use crate::store::recent::retained_bytes;
+use crate::store::event_cache::retained_bytes;
 use crate::tasks::{self, Handle};
 
 /// Most revisions that dispatch takes from memory at once.

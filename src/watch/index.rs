@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::intervals::{Bounds, Intervals};
+use super::interval_tree::{Bounds, Intervals};
 use super::watcher::{Kinds, Watcher};
 use crate::keyspace::KeyRange;
 use crate::mvcc::RevisionEvents;

@@ -47,23 +47,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::access::AccessRefusal;
+use crate::auth::AccessRefusal;
 use crate::keyspace::{KeyRange, Record};
 use crate::mvcc::{ChangeKind, Event, RevisionEvents};
 
 mod catch_up;
-mod counters;
 mod history;
 mod hub;
 mod index;
-mod intervals;
+mod interval_tree;
+mod metrics;
 mod queue;
 mod session;
 mod watcher;
 
-pub use counters::WatchCounters;
 pub use history::History;
 pub use hub::WatchHub;
+pub use metrics::WatchCounters;
 pub use session::WatchSession;
 
 /// The id in messages that are about all watchers of a session; none has it.

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::counters::Counters;
+use super::metrics::Counters;
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, CancelReason, WatchEvent, WatchMessage, WatchOptions};
 use crate::mvcc::{Event, RevisionEvents};

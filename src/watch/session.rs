@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
-use super::counters::count;
 use super::hub::Hub;
+use super::metrics::count;
 use super::queue::{Queue, Taken};
 use super::watcher::Watcher;
 use super::{ALL_WATCHERS, WatchMessage, WatchRefusal, WatchRequest};

@@ -2,11 +2,11 @@
 //! themselves, and but for the measurements none depends on how long anything takes.
 
 mod behaviour;
+mod concurrency;
 mod etcd;
 mod model;
-mod rates;
 mod resume_points;
-mod tasks;
+mod throughput;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -56,7 +56,7 @@ start_server() {
 }
 
 open_door() {
-    "$PYTHON" "$ROOT/tests/archive/door.py" "$DOOR" "$SERVER" >>"$ETCD_WORK/door.log" 2>&1 </dev/null &
+    "$PYTHON" "$ROOT/tests/archive/proxy.py" "$DOOR" "$SERVER" >>"$ETCD_WORK/door.log" 2>&1 </dev/null &
     DOOR_PID=$!
     PIDS+=("$DOOR_PID")
 }

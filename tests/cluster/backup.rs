@@ -19,7 +19,7 @@ use crate::support::node::{binary, free_addr};
 /// Compares a backup with writes, each of which has made a key of its own.
 fn compare(backup: &Path, acknowledged: &BTreeMap<String, Acknowledged>) {
     let state = tempfile::tempdir().unwrap();
-    let revision = kvorum_backup::unpack(backup, state.path()).unwrap().header.revision;
+    let revision = kvorum_backup_format::unpack(backup, state.path()).unwrap().header.revision;
     let options = EngineOptions::of(1 << 20, 1 << 20);
     let store = Store::open(state.path(), &options).unwrap();
     for (key, write) in acknowledged {
@@ -43,7 +43,7 @@ async fn a_backup_of_any_node_has_all_that_was_acknowledged_before_and_nothing_l
         let path = folder.path().join(format!("{id}.backup"));
         let file = path.to_str().unwrap();
         cli.ok(&["backup", "create", file, "--endpoints", cluster.addr(id)]).await;
-        let header = kvorum_backup::read_header(&path).unwrap();
+        let header = kvorum_backup_format::read_header(&path).unwrap();
         assert!(header.revision >= before, "{} lacks revision {before}", header.revision);
         assert_eq!(header.node_id, id);
         assert!(cli.ok(&["backup", "verify", file]).await.contains(file));

@@ -8,7 +8,7 @@ use kvorum::config::{ByteSize, Seconds};
 use tokio::process::{Child, Command};
 
 use crate::cli::Cli;
-use crate::manual::Operator;
+use crate::docs::Operator;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use kvorum::config::{ByteSize, Millis, Options};
 use serde_json::json;
 
-use crate::manual::Operator;
+use crate::docs::Operator;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::disk::SmallDisk;
 use crate::support::eventually;

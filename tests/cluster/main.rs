@@ -6,9 +6,11 @@
 
 // The attribute tells Clippy that helpers are test code as well.
 #[cfg(test)]
-mod access;
+mod auth;
 #[cfg(test)]
 mod backup;
+#[cfg(test)]
+mod bootstrap;
 #[cfg(test)]
 mod bursts;
 #[cfg(test)]
@@ -16,13 +18,21 @@ mod catch_up;
 #[cfg(test)]
 mod cli;
 #[cfg(test)]
+mod cluster_secret;
+#[cfg(test)]
 mod config_mismatch;
 #[cfg(test)]
-mod damage;
+mod corruption;
 #[cfg(test)]
-mod descriptors;
+mod credential_leaks;
 #[cfg(test)]
-mod disasters;
+mod data_dir;
+#[cfg(test)]
+mod disaster_recovery;
+#[cfg(test)]
+mod docs;
+#[cfg(test)]
+mod empty_node;
 #[cfg(test)]
 mod etcd_flags;
 #[cfg(test)]
@@ -30,36 +40,28 @@ mod etcd_services;
 #[cfg(test)]
 mod failover;
 #[cfg(test)]
-mod folder;
-#[cfg(test)]
-mod forming;
+mod fd_limit;
 #[cfg(test)]
 mod full_disk;
-#[cfg(test)]
-mod hazards;
 #[cfg(test)]
 mod http_api;
 #[cfg(test)]
 mod idempotency;
 #[cfg(test)]
-mod identity;
-#[cfg(test)]
 mod late_duplicates;
 #[cfg(test)]
 mod leases;
 #[cfg(test)]
-mod manual;
+mod locks;
 #[cfg(test)]
 mod membership;
 #[cfg(test)]
 mod migrate;
-#[cfg(test)]
-mod moves;
 mod partition;
 #[cfg(test)]
 mod peers;
 #[cfg(test)]
-mod ports;
+mod raft_safety;
 #[cfg(test)]
 mod readiness;
 #[cfg(test)]
@@ -69,29 +71,27 @@ mod reads;
 #[cfg(test)]
 mod recover;
 #[cfg(test)]
-mod refill;
-#[cfg(test)]
 mod replace;
 #[cfg(test)]
 mod restore;
 #[cfg(test)]
 mod rollback;
 #[cfg(test)]
-mod secret;
+mod sd_notify;
 #[cfg(test)]
 mod setup;
 #[cfg(test)]
-mod single;
-#[cfg(test)]
-mod supervised;
+mod single_node;
 #[cfg(test)]
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(test)]
-mod thefts;
-#[cfg(test)]
 mod tls;
 #[cfg(test)]
-mod turns;
+mod tokens_and_limits;
 #[cfg(test)]
 mod undo;
+#[cfg(test)]
+mod update_address;
+#[cfg(test)]
+mod wrong_port;

@@ -2,10 +2,9 @@
 //! the page shows. Only ports and process ids are replaced.
 
 use std::fs::{self, File};
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::manual::{Operator, Step, is_alike, session};
+use crate::docs::{Operator, Step, is_alike, session};
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};
@@ -15,7 +14,7 @@ const PORTS: [&str; 6] = [":21001", ":21002", ":21003", ":2379", ":22379", ":323
 
 /// The language and the text of each code block on a page.
 fn blocks(page: &str) -> Vec<(String, String)> {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
+    let text = fs::read_to_string(crate::support::repository().join(page)).unwrap();
     let blocks = text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
     blocks.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
-use crate::manual::Operator;
+use crate::docs::Operator;
 use crate::support::cluster::Builder;
 use crate::support::eventually;
 use crate::support::node::{binary, free_addr};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Value, json};
 
 use crate::cli::Cli;
-use crate::manual::Operator;
+use crate::docs::Operator;
 use crate::support::cluster::{Builder, TestCluster};
 use crate::support::eventually;
 

@@ -126,7 +126,7 @@ test('every text that a script names is there in both languages', () => visit(cl
   const named = files.flatMap((file) => [...readFileSync(new URL(file, folder), 'utf8').matchAll(/\bt\('([\w.]+)'/g)].map(([, key]) => key));
   assert.ok(named.length > 100);
   const missing = await page.evaluate(async (keys, places) => {
-    const { speak, t } = await import('/console/words.js');
+    const { speak, t } = await import('/console/i18n.js');
     await Promise.all(places.map((place) => import(`/console/screens/${place}.js`)));
     speak('zh');
     return keys.filter((key) => !/\p{Script=Han}/u.test(t(key)) && !['tool.language', 'lease.of'].includes(key));

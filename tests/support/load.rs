@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use tokio::task::JoinHandle;
 
 use super::http::Http;

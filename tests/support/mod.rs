@@ -33,3 +33,8 @@ pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Re
         }
     }
 }
+
+/// Returns the root of the repository. These tests belong to the package in `crates/bin`.
+pub(crate) fn repository() -> &'static std::path::Path {
+    std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::chain::{followed, stray};
+use crate::encryption::Fault;
 use crate::error::ArchiveError;
-use crate::objects::{Listing, Objects};
+use crate::object_io::{Listing, Objects};
 use crate::position::{Link, Position, Stored, begin_of_sum};
-use crate::seal::Fault;
 use crate::segment::{Front, MOST_FRONT_BYTES, MOST_SEGMENT_BYTES, Segment, SegmentHeader};
 
 /// The bytes of a segment that are read for a look at its front, first and second. The first are enough

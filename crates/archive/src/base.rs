@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use object_store::MultipartUpload;
 
 use crate::archive::Archive;
+use crate::encryption::{Fault, Opener, Sealer};
 use crate::error::ArchiveError;
-use crate::objects::{Objects, limited};
+use crate::object_io::{Objects, limited};
 use crate::position::Position;
-use crate::seal::{Fault, Opener, Sealer};
 
 /// The bytes of a part in which a base is written. Some buckets want all but the last one to have one size.
 const PART_BYTES: usize = 16 << 20;

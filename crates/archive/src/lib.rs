@@ -27,28 +27,28 @@
 
 mod archive;
 mod base;
+mod catalog;
 mod chain;
-mod check;
+mod directory;
+mod encryption;
 mod error;
-mod folder;
 mod key;
-mod objects;
+mod lineage;
+mod object_io;
 mod position;
 mod s3;
-mod seal;
 mod segment;
-mod succession;
-mod survey;
 mod target;
+mod test_restore;
 #[cfg(test)]
 mod tests;
 
 pub use archive::{Archive, End, PackedSegment};
 pub use base::{BaseReader, BaseWriter};
-pub use check::{Check, CheckId};
+pub use catalog::{Pruned, Survey, Window};
 pub use error::ArchiveError;
 pub use key::{Key, KeyError};
 pub use position::{Mark, Position, Stored};
 pub use segment::{MOST_ENTRY_BYTES, Segment, SegmentHeader};
-pub use survey::{Pruned, Survey, Window};
 pub use target::Target;
+pub use test_restore::{Check, CheckId};

@@ -11,8 +11,8 @@ use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use crate::encryption::{Fault, front, newer};
 use crate::position::{Mark, Position};
-use crate::seal::{Fault, front, newer};
 
 /// The first bytes of a segment.
 const MAGIC: [u8; 8] = *b"KVSEGMNT";

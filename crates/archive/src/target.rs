@@ -11,9 +11,9 @@ use ring::rand::{SystemRandom, generate};
 use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::key::Key;
-use crate::objects::Objects;
+use crate::object_io::Objects;
 use crate::segment::hex;
-use crate::{folder, s3};
+use crate::{directory, s3};
 
 /// The digits of a cluster's id.
 const ID_DIGITS: usize = 16;
@@ -93,7 +93,7 @@ impl Target {
                 Objects::new(Box::new(store), prefix, &shown, None, key)
             }
             Location::Folder(path) => {
-                let (store, path) = folder::open(&path).map_err(refused)?;
+                let (store, path) = directory::open(&path).map_err(refused)?;
                 Objects::new(Box::new(store), ObjectPath::default(), &shown, Some(path), key)
             }
         };

@@ -11,7 +11,7 @@ use object_store::path::Path as ObjectPath;
 use tempfile::TempDir;
 
 use super::*;
-use crate::objects::Objects;
+use crate::object_io::Objects;
 use crate::position::Link;
 
 const CLUSTER: &str = "00000000000000ab";

@@ -3,7 +3,7 @@
 //! Everything is text in PEM. Keys are of the curve P-256, which every TLS library knows. Nothing
 //! here touches a file.
 
-mod facts;
+mod cert_info;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
@@ -15,7 +15,7 @@ use x509_parser::pem::{Pem, parse_x509_pem};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-pub use facts::{Facts, Purpose};
+pub use cert_info::{Facts, Purpose};
 
 /// How far a certificate reaches back, for machines whose clocks are behind, by their time zone too.
 const LEEWAY: Duration = Duration::days(1);

@@ -90,7 +90,7 @@ fn print(before: &str, alarms: &[Alarm], json: &impl Serialize, io: &mut Io<'_>)
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use crate::failure::Exit;
     use crate::testing::Captured;

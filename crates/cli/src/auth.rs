@@ -7,8 +7,8 @@ use kvorum_client::{Client, Range, Right};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
+use crate::credential_args::NewPasswordArgs;
 use crate::failure::{Exit, Failure};
-use crate::login::NewPasswordArgs;
 use crate::output::Io;
 
 /// The user who is there as long as authentication is enabled, and the role that may do everything.

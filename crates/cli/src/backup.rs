@@ -4,19 +4,19 @@
 
 mod confirm;
 mod create;
-mod folder;
+mod directory;
 mod status;
-mod when;
+mod timestamp;
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use kvorum_backup::{Header, ReadError, Verified};
+use kvorum_backup_format::{Header, ReadError, Verified};
 use serde_json::{Value, json};
 
 use self::confirm::ConfirmArgs;
 use self::create::CreateArgs;
-use self::folder::Keep;
+use self::directory::Keep;
 use self::status::StatusArgs;
 use crate::args::{ClientArgs, Format, OutputArgs, help};
 use crate::failure::{Exit, Failure};
@@ -166,10 +166,10 @@ pub(crate) async fn backup(action: BackupAction, io: &mut Io<'_>) -> Result<(), 
     match action {
         BackupAction::Create(args) => create::create(&args, io).await,
         BackupAction::Verify { files, .. } => verify(&files, io),
-        BackupAction::List { path, .. } => folder::list(&path, io),
+        BackupAction::List { path, .. } => directory::list(&path, io),
         BackupAction::Prune { dir, keep, keep_days, dry_run, .. } => {
             let keep = Keep { newest: keep, days: keep_days };
-            folder::prune(&dir, keep, dry_run, io)
+            directory::prune(&dir, keep, dry_run, io)
         }
         BackupAction::Status(args) => status::status(&args, io).await,
         BackupAction::Confirm(args) => confirm::confirm(&args, io).await,
@@ -197,7 +197,7 @@ impl Stored {
         let cluster = Some(&self.header.cluster_id).filter(|id| !id.is_empty());
         vec![
             self.path.display().to_string(),
-            when::text(self.header.created_ms),
+            timestamp::text(self.header.created_ms),
             self.header.revision.to_string(),
             human_size(self.bytes),
             or_dash(cluster),
@@ -223,7 +223,7 @@ impl Stored {
 fn verify(files: &[PathBuf], io: &mut Io<'_>) -> Result<(), Failure> {
     let (mut whole, mut failures) = (Vec::new(), Vec::new());
     for path in files {
-        match kvorum_backup::verify(path) {
+        match kvorum_backup_format::verify(path) {
             Ok(Verified { header, .. }) => whole.push(Stored::of(path, header)),
             Err(error) if path.is_dir() => {
                 let files = path.join("*.backup");

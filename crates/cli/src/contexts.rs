@@ -15,8 +15,8 @@ use futures_util::stream::FuturesUnordered;
 use kvorum_client::{Client, Error};
 use serde::{Deserialize, Serialize};
 
+use crate::atomic_file::{PRIVATE, folder_of, replace};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, folder_of, replace};
 use crate::output::Environment;
 
 const CODE: &str = "contexts";

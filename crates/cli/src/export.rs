@@ -15,8 +15,8 @@ use kvorum_client::{Item, ListOptions, Range, Scan};
 use serde_json::json;
 
 use crate::args::{ClientArgs, bytes, help};
+use crate::atomic_file::{Unfinished, folder_of, private, remove_abandoned, sync_name};
 use crate::failure::{Exit, Failure};
-use crate::files::{Unfinished, folder_of, private, remove_abandoned, sync_name};
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, escape, key_json};
 

@@ -4,8 +4,8 @@
 //! bounded size, one at a time and in order. Invariant: when an import fails it says
 //! up to where everything was certainly imported, and that it can be repeated.
 
-mod access;
-mod lines;
+mod auth;
+mod json_lines;
 mod snapshot;
 
 use std::fs::File;
@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::args::{ClientArgs, LONG_TIMEOUT, help};
 use crate::failure::Failure;
 use crate::output::{Io, counted};
-use lines::LineSource;
+use json_lines::LineSource;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum import backup.jsonl

@@ -14,8 +14,8 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, bytes, help, parse_lease_id, read_document};
 use crate::failure::{Exit, Failure};
+use crate::history::Repeated;
 use crate::output::{Io, Object, cell, escape, item_json};
-use crate::past::Repeated;
 use crate::scan;
 
 pub(crate) const PUT_HELP: &str = help!(
@@ -177,7 +177,7 @@ pub(crate) async fn get(args: GetArgs, io: &mut Io<'_>) -> Result<(), Failure> {
         return Err(Failure::new(Exit::NotFound, "not_found", message));
     };
     if let Some(path) = &args.write_to {
-        let file = crate::files::private().truncate(true).open(path);
+        let file = crate::atomic_file::private().truncate(true).open(path);
         file.and_then(|mut file| file.write_all(&found.value))
             .map_err(|error| Failure::cannot_write(path, error))?;
     }

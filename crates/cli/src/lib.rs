@@ -8,37 +8,37 @@
 
 mod alarm;
 mod args;
+mod atomic_file;
 mod auth;
 mod backup;
-mod bump;
+mod bump_revision;
 mod cert;
 mod cluster;
 mod compact;
 mod contexts;
+mod credential_args;
 mod export;
 mod failure;
-mod files;
+pub mod history;
 mod import;
 mod kv;
 mod lease;
 mod local;
 mod lock;
-mod login;
+mod login_logout;
 mod man;
 mod migrate;
-pub mod moment;
 mod output;
-pub mod past;
+mod prompt;
 mod quota;
 mod role;
 mod scan;
-mod session;
 mod setup;
 mod signals;
 mod status;
-mod terminal;
 #[cfg(test)]
 mod testing;
+pub mod time_spec;
 mod txn;
 pub mod usage;
 mod user;
@@ -49,26 +49,26 @@ use args::{ClientArgs, Format, help};
 pub use args::{ConnectionArgs, Way};
 use auth::AuthAction;
 use backup::BackupAction;
-use bump::BumpArgs;
+use bump_revision::BumpArgs;
 use cert::CertArgs;
 use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs};
 use compact::CompactArgs;
 use export::ExportArgs;
 use failure::{Exit, Failure};
+use history::{DiffArgs, HistoryArgs, UndoArgs};
 use import::ImportArgs;
 use kv::{DelArgs, GetArgs, PutArgs};
 use lease::LeaseAction;
 use local::LocalArgs;
 use lock::{ElectArgs, LockArgs};
+use login_logout::{LogInArgs, LogOutArgs};
 use man::ManArgs;
 use migrate::MigrateArgs;
 use output::{Io, Streams};
 pub use output::{counted, tell};
-use past::{DiffArgs, HistoryArgs, UndoArgs};
 use quota::QuotaAction;
 use role::RoleAction;
 use scan::ScanArgs;
-use session::{LogInArgs, LogOutArgs};
 use setup::SetupArgs;
 use status::StatusArgs;
 use txn::TxnArgs;
@@ -82,10 +82,10 @@ pub enum Command {
     #[command(after_help = local::HELP)]
     Local(Box<LocalArgs>),
     /// Log in to a cluster and save it, so that commands need no options
-    #[command(after_help = session::LOGIN_HELP)]
+    #[command(after_help = login_logout::LOGIN_HELP)]
     Login(Box<LogInArgs>),
     /// Delete the saved login to a cluster
-    #[command(after_help = session::LOGOUT_HELP)]
+    #[command(after_help = login_logout::LOGOUT_HELP)]
     Logout(LogOutArgs),
     /// Set a key
     #[command(after_help = kv::PUT_HELP, visible_alias = "set")]
@@ -106,13 +106,13 @@ pub enum Command {
     #[command(after_help = watch::HELP)]
     Watch(Box<WatchArgs>),
     /// Show the versions of a key, deletions too
-    #[command(after_help = past::HISTORY_HELP)]
+    #[command(after_help = history::HISTORY_HELP)]
     History(Box<HistoryArgs>),
     /// Show which keys differ between two moments, and how
-    #[command(after_help = past::DIFF_HELP)]
+    #[command(after_help = history::DIFF_HELP)]
     Diff(Box<DiffArgs>),
     /// Bring back keys that were deleted or overwritten
-    #[command(after_help = past::UNDO_HELP)]
+    #[command(after_help = history::UNDO_HELP)]
     Undo(Box<UndoArgs>),
     /// Grant, renew, show and revoke leases
     #[command(subcommand, after_help = lease::HELP)]
@@ -127,7 +127,7 @@ pub enum Command {
     #[command(after_help = compact::HELP)]
     Compact(Box<CompactArgs>),
     /// Move revisions past any that clients remember, after a restore
-    #[command(after_help = bump::HELP)]
+    #[command(after_help = bump_revision::HELP)]
     BumpRevision(Box<BumpArgs>),
     /// Write all keys and values, except locks, as JSON lines
     #[command(after_help = export::HELP)]
@@ -304,22 +304,22 @@ async fn run_with(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>
 async fn dispatch(command: Command, root: fn() -> clap::Command, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Command::Local(args) => local::run(*args, io).await,
-        Command::Login(args) => session::login(*args, io).await,
-        Command::Logout(args) => session::logout(args, io),
+        Command::Login(args) => login_logout::login(*args, io).await,
+        Command::Logout(args) => login_logout::logout(args, io),
         Command::Put(args) => kv::put(*args, io).await,
         Command::Get(args) => kv::get(*args, io).await,
         Command::Del(args) => kv::del(*args, io).await,
         Command::Scan(args) => scan::scan(*args, io).await,
         Command::Txn(args) => txn::txn(*args, io).await,
         Command::Watch(args) => watch::watch(*args, io).await,
-        Command::History(args) => past::history(*args, io).await,
-        Command::Diff(args) => past::diff(*args, io).await,
-        Command::Undo(args) => past::undo(*args, io).await,
+        Command::History(args) => history::history(*args, io).await,
+        Command::Diff(args) => history::diff(*args, io).await,
+        Command::Undo(args) => history::undo(*args, io).await,
         Command::Lease(action) => lease::lease(*action, io).await,
         Command::Lock(args) => lock::lock(*args, io).await,
         Command::Elect(args) => lock::elect(*args, io).await,
         Command::Compact(args) => compact::compact(*args, io).await,
-        Command::BumpRevision(args) => bump::bump_revision(*args, io).await,
+        Command::BumpRevision(args) => bump_revision::bump_revision(*args, io).await,
         Command::Export(args) => export::export(*args, io).await,
         Command::Import(args) => import::import(*args, io).await,
         Command::Migrate(args) => migrate::migrate(*args, io).await,

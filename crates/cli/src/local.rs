@@ -5,9 +5,9 @@
 //! the same cluster again. Nothing is restarted by itself: a node that dies stays
 //! down, so that one can see what the others do without it.
 
-mod fleet;
 mod formation;
 mod plan;
+mod processes;
 mod secret;
 mod tls;
 
@@ -21,8 +21,8 @@ use crate::args::{SecretArgs, help};
 use crate::failure::Failure;
 use crate::output::{Io, counted};
 use crate::signals::StopSignals;
-use fleet::Fleet;
 use plan::Plan;
+use processes::Fleet;
 pub(crate) use secret::found as found_secret;
 use tls::Certificates;
 

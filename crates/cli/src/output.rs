@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::args::Format;
 use crate::failure::{Failure, fields};
-use crate::terminal::Terminal;
+use crate::prompt::Terminal;
 
 /// A command's input and output.
 pub(crate) struct Io<'a> {

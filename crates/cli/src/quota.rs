@@ -130,7 +130,7 @@ fn quota_json(Quota { prefix, limit_bytes, used_bytes, next_key }: &Quota) -> Ob
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use super::*;
     use crate::testing::Captured;

@@ -19,9 +19,9 @@ use kvorum_certs::Role;
 use serde_json::json;
 
 use crate::args::{OutputArgs, help};
+use crate::atomic_file::{PRIVATE, folder_of, replace};
 use crate::cert::{LOOPBACK, Owner, Store, cannot};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, folder_of, replace};
 use crate::output::{Io, quoted};
 use backup::{BackupArgs, is_backup_option};
 use config_text::{ConfigText, Settings};

@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use crate::args::{ClientArgs, help};
 use crate::failure::{Exit, Failure};
+use crate::history::Repeated;
 use crate::output::{BAD, GOOD, Io, WARNING, human_size, or_dash};
-use crate::past::Repeated;
 
 pub(crate) const HELP: &str = help!(
     "  kvorum status

@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 
 use clap::Parser as _;
-use kvorum_scripted::Scripted;
+use kvorum_mock_server::Scripted;
 
 use crate::Command;
 use crate::args::Format;
 use crate::failure::{Exit, Failure};
 use crate::output::{Environment, Io, Progress};
-use crate::terminal::Terminal;
+use crate::prompt::Terminal;
 
 /// A command line of the client commands alone.
 #[derive(Debug, clap::Parser)]

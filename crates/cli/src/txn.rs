@@ -15,9 +15,9 @@ use serde_json::Value;
 
 use crate::args::{ClientArgs, ConsistencyArg, Format, help, read_document};
 use crate::failure::{Exit, Failure};
+use crate::history::Repeated;
 use crate::kv::confirm_deleting_everything;
 use crate::output::Io;
-use crate::past::Repeated;
 use clauses::Clauses;
 
 pub(crate) const HELP: &str = help!(

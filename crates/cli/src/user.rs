@@ -6,8 +6,8 @@ use serde_json::json;
 
 use crate::args::{ClientArgs, Format, help};
 use crate::auth::ROOT;
+use crate::credential_args::NewPasswordArgs;
 use crate::failure::Failure;
-use crate::login::NewPasswordArgs;
 use crate::output::Io;
 use crate::role::{described, grant_json, keys_described, print_names};
 

@@ -8,14 +8,14 @@
 //! Nodes, which are clients of each other, share the [`provider`], [`Trusted`], [`AnyServer`], [`Flaw`] and
 //! [`plain_names`].
 
-mod fault;
-mod flaw;
+mod cert_lint;
+mod client_cert;
+mod handshake_error;
+mod insecure_verifier;
 #[cfg(feature = "options")]
 mod options;
-mod port;
-mod shown;
-mod trusted;
-mod verifier;
+mod trust_store;
+mod wrong_port;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,15 +26,15 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 
-pub use fault::{Fault, plain_names, speaks_tls};
-pub use flaw::Flaw;
+pub use cert_lint::Flaw;
+pub use handshake_error::{Fault, plain_names, speaks_tls};
+pub use insecure_verifier::AnyServer;
 #[cfg(feature = "options")]
 pub use options::Options;
-pub use port::{PortInfo, PortKind, WrongPort};
-pub use trusted::{Trusted, Usage};
-pub use verifier::AnyServer;
+pub use trust_store::{Trusted, Usage};
+pub use wrong_port::{PortInfo, PortKind, WrongPort};
 
-use crate::shown::Shown;
+use crate::client_cert::Shown;
 
 /// The way in which a client speaks TLS. All files are in PEM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::sync::Arc;
 
-use kvorum_scripted::{Scripted, Secured, Step, Terms};
+use kvorum_mock_server::{Scripted, Secured, Step, Terms};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

@@ -4,8 +4,8 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::call::{Call, Effect};
 use crate::credentials::Field;
+use crate::request::{Call, Effect};
 use crate::{Client, Error};
 
 /// An alarm that is or was raised.
@@ -62,7 +62,7 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use super::*;
 

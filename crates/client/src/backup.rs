@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Call, Stream};
 use crate::credentials::Field;
 use crate::error::root_cause;
+use crate::request::{Call, Stream};
 use crate::{Client, Consistency, Error, Mismatch};
 
 /// How long a node may send nothing. Its disk may be busy, but not for that long.
@@ -129,7 +129,7 @@ impl Backup {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use super::*;
 

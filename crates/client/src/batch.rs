@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::call::{Call, Effect};
+use crate::request::{Call, Effect};
 use crate::{Client, Error, Operation};
 
 /// The answer to a batch.
@@ -43,7 +43,7 @@ impl Client {
 mod tests {
     use super::*;
     use crate::{Put, Range};
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     fn client(node: &Scripted) -> Client {
         Client::builder().endpoints([node.addr()]).timeout(std::time::Duration::from_secs(2)).build().unwrap()

@@ -8,9 +8,9 @@ use std::time::Duration;
 use kvorum_client_tls::{Tls, no_tls};
 
 use crate::Error;
+use crate::cluster_id_check::Allegiance;
 use crate::credentials::Credentials;
 use crate::endpoint::{Endpoint, Scheme};
-use crate::same_cluster::Allegiance;
 use crate::stamp::StampCache;
 
 /// How long a call may take unless the caller says otherwise.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde::Deserialize;
 
-use crate::call::Call;
 use crate::item::{Base64, KeyBody, either};
+use crate::request::Call;
 use crate::{Client, Error};
 
 /// Selects the changes to list.

@@ -7,9 +7,9 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::call::{Call, Effect};
 use crate::credentials::Field;
 use crate::item::without_defaults;
+use crate::request::{Call, Effect};
 use crate::{Alarm, Client, ConfigCheck, Error};
 
 /// The role of a node at the moment.

@@ -5,8 +5,8 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::call::{Call, Effect};
 use crate::item::without_defaults;
+use crate::request::{Call, Effect};
 use crate::{Client, Error};
 
 /// The answer to a compaction.
@@ -59,7 +59,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     #[tokio::test]
     async fn compact_names_the_revision_and_whether_to_wait() {

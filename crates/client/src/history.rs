@@ -6,11 +6,11 @@ use bytes::Bytes;
 use reqwest::header::HeaderValue;
 use serde::Deserialize;
 
-use crate::call::Call;
+use crate::cluster_id_check::CLUSTER;
 use crate::credentials::Field;
 use crate::item::{Base64, either};
 use crate::kv::path_of_key;
-use crate::same_cluster::CLUSTER;
+use crate::request::Call;
 use crate::{Client, Consistency, Error, Item, NodeStatus};
 
 /// How long a single member may take to tell what it has noted.
@@ -249,7 +249,7 @@ impl VersionBody {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
     use serde_json::json;
 
     use super::*;

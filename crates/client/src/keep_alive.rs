@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::call::SHORTEST_ATTEMPT;
+use crate::request::SHORTEST_ATTEMPT;
 use crate::{Client, Error, Lease};
 
 /// How many times a lease is renewed while it lives once.
@@ -152,7 +152,7 @@ pub(crate) fn time_to_live(lease: &Lease) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_scripted::{self as scripted, Scripted};
+    use kvorum_mock_server::{self as scripted, Scripted};
 
     const TTL: Duration = Duration::from_secs(9);
 

@@ -7,9 +7,9 @@ use reqwest::Method;
 use reqwest::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use serde::{Deserialize, Serialize};
 
-use crate::call::{Call, Effect};
 use crate::history::now_ms;
 use crate::query::encode;
+use crate::request::{Call, Effect};
 use crate::{Client, Error};
 
 /// The condition that a write sets for the key.

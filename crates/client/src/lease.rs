@@ -11,8 +11,8 @@ use reqwest::Method;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::call::{Call, Effect};
 use crate::item::KeyBody;
+use crate::request::{Call, Effect};
 use crate::{Client, Error};
 
 /// A lease with its time to live.
@@ -133,7 +133,7 @@ fn read_keys<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Bytes>>,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     async fn node(steps: impl IntoIterator<Item = Step>) -> (Scripted, Client) {
         let node = Scripted::steps(steps).await;
@@ -142,7 +142,7 @@ mod tests {
     }
 
     fn sent(node: &Scripted) -> Vec<String> {
-        let line = |r: kvorum_scripted::Request| {
+        let line = |r: kvorum_mock_server::Request| {
             format!("{} {} {}", r.method, r.target, String::from_utf8(r.body).unwrap())
         };
         node.requests().into_iter().map(line).collect()

@@ -2,14 +2,14 @@
 //!
 #![doc = include_str!("../README.md")]
 
-mod access;
 mod alarm;
+mod auth;
 mod backup;
 mod batch;
 mod builder;
-mod call;
 mod changes;
 mod cluster;
+mod cluster_id_check;
 mod compact;
 mod config_check;
 mod credentials;
@@ -26,15 +26,15 @@ mod lock;
 mod query;
 mod quota;
 mod range;
-mod same_cluster;
+mod request;
 mod session;
 mod sse;
 mod stamp;
 mod txn;
 mod watch;
 
-pub use access::{AuthStatus, Grant, Permission, Right};
 pub use alarm::{Alarm, Alarms, Disarmed};
+pub use auth::{AuthStatus, Grant, Permission, Right};
 pub use backup::{ArchiveMoment, ArchiveStatus, ArchiveWindow, Backup, TestRestore};
 pub use batch::BatchAnswer;
 pub use builder::{Builder, Client, DEFAULT_TIMEOUT};

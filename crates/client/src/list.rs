@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream};
 use serde::Deserialize;
 
-use crate::call::Call;
 use crate::error::{DAMAGED, strange};
+use crate::request::Call;
 use crate::{Client, Consistency, Error, Item, Range};
 
 /// Keys that a scan with a limit asks for at once, well below what a node allows.

@@ -5,10 +5,10 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::call::Call;
 use crate::credentials::Field;
 use crate::item::{Base64, either};
 use crate::query::encode;
+use crate::request::Call;
 use crate::{Client, Error};
 
 /// A quota as it is now.
@@ -93,7 +93,7 @@ fn path(prefix: &[u8]) -> Result<String, Error> {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use super::*;
 

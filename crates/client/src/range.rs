@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use crate::call::Call;
 use crate::item::insert_shorter;
+use crate::request::Call;
 
 /// The least key there can be: no key is empty.
 const FIRST_KEY: &[u8] = &[0];

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use crate::call::{Attempt, Call, Reception, Reply};
 use crate::endpoint::Endpoint;
+use crate::request::{Attempt, Call, Reception, Reply};
 use crate::{Client, Error};
 
 /// Carries the stamp in a request, and a newer one in its response.

@@ -8,9 +8,9 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::call::{Call, Effect};
 use crate::error::strange;
 use crate::item::{insert_shorter, without_defaults};
+use crate::request::{Call, Effect};
 use crate::{Client, Consistency, Error, Item, Range};
 
 const PATH: &str = "/v1/txn";

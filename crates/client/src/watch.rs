@@ -20,9 +20,9 @@ use reqwest::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::call::{Call, FIRST_PAUSE, LONGEST_PAUSE, Stream};
 use crate::error::{ErrorBody, strange};
 use crate::item::KeyBody;
+use crate::request::{Call, FIRST_PAUSE, LONGEST_PAUSE, Stream};
 use crate::sse::{Message, Parser};
 use crate::{Client, Error, Item, Range};
 

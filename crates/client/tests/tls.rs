@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum_client::{Builder, Client, Error, Tls, TlsFault};
-use kvorum_scripted::{Scripted, Secured, Step, Terms};
+use kvorum_mock_server::{Scripted, Secured, Step, Terms};
 use tokio::net::{TcpListener, TcpStream};
 
 async fn node() -> Scripted {

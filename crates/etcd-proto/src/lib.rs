@@ -5,26 +5,26 @@
 //! gateway that turns calls in JSON into gRPC calls of whatever serves them. Nothing here knows
 //! what a call means or who answers it.
 
-mod aside;
-pub mod changes;
 pub mod framing;
 pub mod gateway;
 mod inflate;
 mod json;
 mod methods;
-mod operations;
+mod offload;
 #[cfg(test)]
 mod tests;
+mod txn_size;
 pub mod unary;
+pub mod watch_encoding;
 
 /// The compiled definitions, for reflection: an encoded `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-pub use aside::{LARGE_BYTES, Large, aside};
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 pub use inflate::{inflated, take_gzip};
 pub use methods::{METHODS, MalformedRequest, Method, UnprintableMessage, method, method_at};
-pub use operations::operations_in_txn;
+pub use offload::{LARGE_BYTES, Large, aside};
+pub use txn_size::operations_in_txn;
 
 #[expect(missing_docs, clippy::all, clippy::pedantic, clippy::allow_attributes, reason = "generated")]
 mod generated {

@@ -13,21 +13,21 @@
 //!   before they are followed or allocated by, and every walk ends.
 //! - [`Restored`] reads the folder that a restore makes of such a file.
 
+mod compression;
 mod cursor;
-mod packing;
 mod page;
 mod reader;
 mod record;
-mod restored;
+mod restored_dir;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod writer;
 
-pub use packing::Packing;
+pub use compression::Packing;
 pub use reader::{Info, ReadError, Reader};
 pub use record::{
     Alarm, Auth, Event, KeyValue, Lease, Member, Permission, Revision, Role, User, UserOptions,
 };
-pub use restored::{NotRestored, Restored};
+pub use restored_dir::{NotRestored, Restored};
 pub use writer::{Sealed, SnapshotInfo, WriteError, Writer};

@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt;
 
 use prost::Message;
 
+use crate::compression::Packing;
 use crate::cursor::{Database, Record, Root};
-use crate::packing::Packing;
 use crate::page::{LARGEST_PAGE, META_BYTES, Meta, SMALLEST_PAGE};
 use crate::record::{
     ALARM_BUCKET, AUTH_BUCKET, AUTH_ENABLED, AUTH_REVISION, Alarm, Auth, CLUSTER_BUCKET, CLUSTER_VERSION,

@@ -15,8 +15,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
-use crate::cause::Cause;
-use crate::refusals::Refusals;
+use crate::handshake_error::Cause;
+use crate::rejections::Refusals;
 use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::accept::Policy;
-use crate::cause::{Cause, OTHER_SECRET, authorities, explain_alert, tls_error};
+use crate::handshake_error::{Cause, OTHER_SECRET, authorities, explain_alert, tls_error};
 use crate::secret::ClusterSecret;
 use crate::stream::Stream;
 use crate::tls::Tls;

@@ -20,10 +20,10 @@
 //!   the look at it.
 
 mod accept;
-mod cause;
 mod connect;
 mod files;
-mod refusals;
+mod handshake_error;
+mod rejections;
 mod secret;
 mod self_signed;
 mod stream;
@@ -31,11 +31,11 @@ mod tls;
 mod verify;
 
 pub use accept::{Accepted, Acceptor, Policy};
-pub use cause::{Cause, OWN_EXPIRED};
 pub use connect::{ConnectError, Connector, refused_certificate};
 pub use files::{Error, Expiry, Files, Owner};
+pub use handshake_error::{Cause, OWN_EXPIRED};
 pub use kvorum_client_tls::{AnyServer, Flaw, PortInfo, PortKind, WrongPort, provider};
-pub use refusals::Refusals;
+pub use rejections::Refusals;
 pub use secret::ClusterSecret;
 pub use self_signed::SelfSigned;
 pub use stream::Stream;

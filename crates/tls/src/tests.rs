@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 
-mod as_they_are;
+mod pinned_certs;
 mod secret;
 
 /// Far beyond what a handshake takes, so that a hang fails instead of waiting.

@@ -16,8 +16,8 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 use tokio::runtime::Handle;
 
-use crate::answer::Reply;
 use crate::generate::sequences;
+use crate::response::Reply;
 use crate::server::{Server, ServerError};
 use crate::step::Step;
 use crate::users::{Call, Users};

@@ -4,9 +4,9 @@
 //! `watch` command checks etcd's watch guarantees with the torture's watchers and checkers. Neither depends
 //! on the Kvorum server: both work on any server of the API, and are validated against etcd itself.
 
-pub mod answer;
 pub mod differential;
 pub mod generate;
+pub mod response;
 pub mod server;
 pub mod step;
 pub mod users;

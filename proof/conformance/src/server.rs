@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
 use self::users::Logins;
-use crate::answer::Reply;
+use crate::response::Reply;
 use crate::step::{Keys, Step};
 use crate::users::{Call, Who};
 

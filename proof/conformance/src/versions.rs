@@ -3,8 +3,8 @@
 //! The newest version is followed. A difference that stands here is no failure as long
 //! as one of the two servers claims to be older than the change and the other does not.
 
-use crate::answer::{INVALID_TOKEN, Reply};
 use crate::generate::ROOT;
+use crate::response::{INVALID_TOKEN, Reply};
 use crate::step::{Keys, Op, Put, Range, Step};
 use crate::users::{Call, Roles, Users, Who};
 
@@ -144,7 +144,7 @@ pub fn change_between(parting: &Parting<'_>, old: Version, new: Version) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::answer::DENIED;
+    use crate::response::DENIED;
     use crate::step::{Delete, Keys, Op, Revision, Txn};
 
     const KVORUM: (u32, u32) = (3, 7);

@@ -5,31 +5,26 @@
 //! would compile RocksDB with it, which takes far longer and finds nothing here. The
 //! stand-ins for the rest of the server are below them, and as small as they can be.
 
-#![expect(dead_code, unused_imports, reason = "the server uses more of these files than the targets do")]
+#![expect(dead_code, reason = "the server uses more of these files than the targets do")]
 
-/// Files that only know each other, and Openraft.
+/// The server's type configuration for Openraft.
 #[path = "../../../src"]
 mod server {
-    pub mod access;
-    pub mod codec;
-    pub mod command;
-    pub mod error;
-    pub mod keyspace;
     pub mod raft_types;
 }
 
-/// The bounds that errors name, the client of credentials, and the count of bytes in flight, which outcomes carry.
-#[path = "../../../src/edge"]
-pub mod edge {
-    pub mod bound;
-    pub mod client;
-    pub mod inflight;
+/// The client that presents credentials.
+#[path = "../../../src/admission"]
+pub mod admission {
+    pub mod client_info;
 }
 
 /// How log ids, votes, memberships and entries are written.
 #[path = "../../../src/store"]
 pub mod store {
-    pub mod log_codec;
+    pub mod log {
+        pub mod codec;
+    }
 }
 
 /// The messages between peers.
@@ -38,38 +33,41 @@ pub mod openraft_network {
     use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
     pub mod forward;
-    mod plausible;
+    mod validate;
     pub mod wire;
 
     use crate::{LogId, SnapshotMeta, TypeConfig, Vote};
 
     /// Looks at an append as a node does before Raft sees it.
     pub fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        plausible::check_append(request).is_ok()
+        validate::check_append(request).is_ok()
     }
 
     /// Looks at a vote request as a node does before Raft sees it.
     pub fn check_vote(request: &VoteRequest<TypeConfig>) -> bool {
-        plausible::check_vote(request).is_ok()
+        validate::check_vote(request).is_ok()
     }
 
     /// Looks at a request to take over as a node does before Raft sees it.
     pub fn check_transfer(request: &TransferLeaderRequest<TypeConfig>) -> bool {
-        plausible::check_transfer(request).is_ok()
+        validate::check_transfer(request).is_ok()
     }
 
     /// Looks at a snapshot's announcement as a node does before it takes it.
     pub fn check_snapshot(vote: &Vote, meta: &SnapshotMeta, committed: Option<LogId>) -> bool {
-        plausible::check_snapshot(vote, meta, committed).is_ok()
+        validate::check_snapshot(vote, meta, committed).is_ok()
     }
 }
 
 /// The rules for requests.
 #[path = "../../../src/service"]
 pub mod service {
-    mod check;
-    mod credentials;
+    mod validate;
+    mod auth {
+        pub(super) mod credentials;
+    }
 
+    use auth::credentials;
     pub use credentials::Credentials;
 
     use bytes::Bytes;
@@ -83,7 +81,7 @@ pub mod service {
     /// # Errors
     /// The first rule that is broken.
     pub fn check_txn(txn: &Txn, limits: &Limits) -> Result<(), Error> {
-        check::check_txn(txn, limits)
+        validate::check_txn(txn, limits)
     }
 
     /// The form in which nodes know a token, and the log index from which on it is known.
@@ -96,8 +94,9 @@ pub mod service {
 /// The first look at the bytes of etcd's clients; their messages to requests of ours, and outcomes back.
 #[path = "../../../src/etcd_api"]
 pub mod etcd_api {
-    mod authority;
-    mod refusals;
+    mod grpc {
+        pub(super) mod h2_authority_fix;
+    }
 
     use std::task::{Context, Waker};
 
@@ -106,7 +105,8 @@ pub mod etcd_api {
     /// The bytes that the library gets, `room` at a time, from a connection that brings `sent` in parts of
     /// `size`.
     pub fn read_connection(sent: &[u8], size: usize, room: usize) -> Vec<u8> {
-        let (mut lenient, mut read, mut room) = (authority::Lenient::default(), Vec::new(), vec![0; room]);
+        let (mut lenient, mut read, mut room) =
+            (grpc::h2_authority_fix::Lenient::default(), Vec::new(), vec![0; room]);
         let (mut stream, context) = (Parts(sent, size), &mut Context::from_waker(Waker::noop()));
         loop {
             let mut buffer = ReadBuf::new(&mut room);
@@ -139,7 +139,6 @@ pub mod etcd_api {
 
     pub mod services {
         mod convert;
-        mod status;
 
         use kvorum_etcd_proto::etcdserverpb as pb;
         use tonic::Status;
@@ -184,15 +183,6 @@ pub mod tls {
 
 /// Stands in for the configuration: what the rules for requests look at.
 pub mod config {
-    /// The kinds of calls that writes are of.
-    #[derive(Debug, Clone, Copy)]
-    pub enum CallKind {
-        /// Changes of keys.
-        Writes,
-        /// All others.
-        Administration,
-    }
-
     /// The largest request that may be allowed.
     pub const MOST_REQUEST_BYTES: usize = 62 << 20;
 
@@ -207,25 +197,12 @@ pub mod config {
     }
 }
 
-/// Stands in for the planted bugs, of which there are none here.
-pub(crate) mod mutants {
-    pub(crate) enum Mutant {
-        UncheckedTxn,
-    }
-
-    impl Mutant {
-        pub(crate) fn is_awake(&self) -> bool {
-            false
-        }
-    }
-}
-
 /// Stands in for how tasks are started: what Openraft is told to run on.
 pub(crate) mod tasks {
     pub(crate) use openraft::TokioRuntime as Runtime;
 }
 
+pub use kvorum_core::{NodeId, auth, codec, command, error, grpc_status, keyspace, limit, memory_budget};
 pub use server::raft_types::{
-    Entry, LogId, Member, Membership, NodeId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    Entry, LogId, Member, Membership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
-pub use server::{access, codec, command, error, keyspace};

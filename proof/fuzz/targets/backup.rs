@@ -4,7 +4,7 @@
 
 #![no_main]
 
-use kvorum_backup::{Decoder, Fault, LARGEST_PIECE, Part};
+use kvorum_backup_format::{Decoder, Fault, LARGEST_PIECE, Part};
 use libfuzzer_sys::fuzz_target;
 use twox_hash::XxHash3_64;
 

@@ -9,7 +9,7 @@ use kvorum_fuzz::openraft_network::forward::{
 };
 use kvorum_fuzz::openraft_network::wire::{Encoding, Message, SnapshotFrame};
 use kvorum_fuzz::openraft_network::{check_append, check_snapshot, check_transfer, check_vote};
-use kvorum_fuzz::store::log_codec::{read_entry, read_membership, read_stored_membership};
+use kvorum_fuzz::store::log::codec::{read_entry, read_membership, read_stored_membership};
 use kvorum_fuzz::{LogId, TypeConfig};
 use libfuzzer_sys::fuzz_target;
 use openraft::raft::{
@@ -79,7 +79,7 @@ fn message<M: Message>(encoding: Encoding, input: Bytes) -> Option<M> {
 }
 
 /// Reads what is stored or embedded, and asserts that it is kept.
-fn stored<T: Encode, E: std::fmt::Debug>(input: Bytes, read: impl Fn(&mut Reader) -> Result<T, E>) {
+fn stored<K, T: Encode<K>, E: std::fmt::Debug>(input: Bytes, read: impl Fn(&mut Reader) -> Result<T, E>) {
     let Ok(value) = read(&mut Reader::new(input)) else { return };
     let mut out = Vec::new();
     value.encode_to(&mut out);

@@ -150,7 +150,7 @@ impl Service<Uri> for Connector {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Secured, Step, Terms};
+    use kvorum_mock_server::{Scripted, Secured, Step, Terms};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;

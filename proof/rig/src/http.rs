@@ -277,7 +277,7 @@ impl From<Trouble> for StreamRefused {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
 
     use super::*;
 

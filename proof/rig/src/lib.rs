@@ -5,10 +5,10 @@
 //! ([`watch`]). It knows nodes only from outside, and nothing of the run that it is part of.
 
 pub mod dial;
-pub mod dice;
 pub mod http;
 pub mod links;
 pub mod proxy;
+pub mod rng;
 pub mod watch;
 
 /// The id of a node.

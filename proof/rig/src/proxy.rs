@@ -26,8 +26,8 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::NodeId;
-use crate::dice::Dice;
 use crate::links::{CLIENTS, Link, Links};
+use crate::rng::Dice;
 
 /// A head longer than this is no peer's.
 const MAX_HEAD_BYTES: usize = 16 << 10;

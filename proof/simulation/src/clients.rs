@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::NodeId;
-use kvorum::access::{AccessChange, AccessRefusal, Grant, Right};
+use kvorum::auth::{AccessChange, AccessRefusal, Grant, Right};
 use kvorum::command::{self, Command, Op, OpOutcome, OutcomeResult, PutOp, Relation, Target, TxnOutcome};
 use kvorum::error::Error;
 use kvorum::keyspace::{KeyRange, KeyValue, RangeRequest};
 use kvorum::service::{Caller, Consistency, Credentials, Service};
 use kvorum::watch::{WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::dice::Dice;
 use kvorum_torture::history::{Call, Compare, Outcome, Record, Step, StepResult, Way};
+use kvorum_torture::rng::Dice;
 use kvorum_torture::workload::{Change, Changed, Endpoint, Granted, Host, Renewal, Wire};
 
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use kvorum::NodeId;
-use kvorum_torture::dice::Dice;
+use kvorum_torture::rng::Dice;
 use rocksdb::disk::Crash;
 use tokio::time::{sleep, timeout};
 

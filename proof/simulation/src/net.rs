@@ -19,11 +19,11 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use hyper::{Request, Response, StatusCode};
 use kvorum::NodeId;
-use kvorum::openraft_network::carrier::Lost;
+use kvorum::openraft_network::http_client::Lost;
 use kvorum::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
 use kvorum::service::peers::PeerAnswer;
 use kvorum::simulation::{Handle, current_node};
-use kvorum_torture::dice::Dice;
+use kvorum_torture::rng::Dice;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 

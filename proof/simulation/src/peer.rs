@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use kvorum::error::Error;
 use kvorum::openraft_network::Inbound;
-use kvorum::openraft_network::traffic::Exchange;
+use kvorum::openraft_network::metrics::Exchange;
 use kvorum::service::Service;
 use kvorum::service::peers::{PeerAnswer, PeerCall};
 use kvorum::simulation::Handle;

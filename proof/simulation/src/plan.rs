@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kvorum_torture::dice::Dice;
+use kvorum_torture::rng::Dice;
 use kvorum_torture::workload::Weights;
 
 /// A kind of fault.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvorum::access::{AccessChange, AccessRefusal, Grant, ROOT, Right};
+use kvorum::auth::{AccessChange, AccessRefusal, Grant, ROOT, Right};
 use kvorum::error::Error;
 use kvorum::keyspace::KeyRange;
 use kvorum_torture::history::keys;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kvorum::keyspace::KeyRange;
 use kvorum::watch::{CancelReason, WatchEvent, WatchMessage, WatchRequest};
-use kvorum_torture::dice::Dice;
 use kvorum_torture::history::{Event, WatchLog, WatchNote, Way};
+use kvorum_torture::rng::Dice;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::{Request, Response};
 use kvorum::NodeId;
-use kvorum::openraft_network::carrier::Lost;
+use kvorum::openraft_network::http_client::Lost;
 use kvorum::openraft_network::transport::{AnswerBody, PeerBody, Purpose};
 use kvorum::simulation::World;
-use kvorum_torture::dice::Dice;
+use kvorum_torture::rng::Dice;
 use tokio::time::Instant;
 
 use crate::plan::{Canary, Plan};

@@ -7,19 +7,19 @@
 //! nothing of the faults look for an answer that was a lie. The nodes archive everything
 //! meanwhile, and random moments are restored ([`restores`]).
 
+pub mod bit_flip;
+pub mod bitrot;
 pub mod check;
 pub mod cluster;
 pub mod fault;
-pub mod flip;
 pub mod history;
 pub mod options;
 pub mod record;
 pub mod report;
 pub mod restores;
-pub mod rot;
 pub mod run;
 pub mod timeline;
 pub mod workload;
 
 // Whoever drives the workloads hands them dice.
-pub use kvorum_rig::dice;
+pub use kvorum_rig::rng;

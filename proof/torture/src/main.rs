@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
+use kvorum_torture::bitrot::Series;
 use kvorum_torture::fault::Fault;
 use kvorum_torture::options::{Options, SEEDS, random_seed};
-use kvorum_torture::rot::Series;
 use kvorum_torture::run::{Ran, judge, run};
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 
 use crate::fault::Fault;
 use crate::report::Run;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use serde::{Deserialize, Serialize};
 
 use crate::check;

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvorum_backup::Verified;
+use kvorum_backup_format::Verified;
 use tempfile::TempDir;
 
 use super::*;
 use crate::command::Command;
 use crate::mvcc::{EngineOptions, Store};
-use crate::replica::testing::{NOWHERE, Node, eventually};
+use crate::node::replica::testing::{NOWHERE, Node, eventually};
 use crate::service::Credentials;
 
 fn alone() -> Node {
@@ -67,7 +67,7 @@ fn a_backup_during_writes_holds_one_revision_which_its_header_names() {
         let (folder, path) = stored(&node, &node.anyone(), Consistency::Linearizable);
         let into = folder.path().join("state");
         std::fs::create_dir(&into).unwrap();
-        let Verified { header, .. } = kvorum_backup::unpack(&path, &into).unwrap();
+        let Verified { header, .. } = kvorum_backup_format::unpack(&path, &into).unwrap();
         assert!(header.revision >= before, "what was acknowledged before is in it");
 
         let options = EngineOptions::of(1 << 20, 1 << 20);
@@ -115,7 +115,7 @@ fn a_header_tells_what_the_status_of_the_node_tells() {
     node.run(caller.write(Command::put("k", "v"))).unwrap();
     node.run(caller.add_user("bob".to_owned(), Some("bob".to_owned()))).unwrap();
     let (_folder, path) = stored(&node, &operator(&node), Consistency::Linearizable);
-    let (header, status) = (kvorum_backup::read_header(&path).unwrap(), node.replica.service.status());
+    let (header, status) = (kvorum_backup_format::read_header(&path).unwrap(), node.replica.service.status());
     let told = (header.revision, header.compacted, format!("{:016x}", header.state_hash));
     assert_eq!(told, (status.revision, status.compacted_revision, status.state_hash));
     let told = (header.node_id, Some(header.cluster_id), header.release);
@@ -130,7 +130,7 @@ fn a_node_without_a_leader_gives_what_it_has_to_those_who_ask_for_that() {
     let refused = node.run(node.anyone().within(Duration::from_millis(50)).backup(Consistency::Linearizable));
     assert!(refused.is_err(), "nobody knows whether it has all");
     let (_folder, path) = stored(&node, &node.anyone(), Consistency::Local);
-    let Verified { header, bytes } = kvorum_backup::verify(&path).unwrap();
+    let Verified { header, bytes } = kvorum_backup_format::verify(&path).unwrap();
     assert_eq!((Some(header.cluster_id), header.revision), (node.replica.service.status().cluster_id, 1));
     assert!(bytes > 0);
 }
@@ -157,7 +157,7 @@ fn who_goes_away_leaves_neither_a_copy_nor_a_place_behind() {
     // Few pieces wait, and there are more of them.
     let pending = [begin().unwrap(), begin().unwrap()];
     assert_eq!(copies(&node), 2);
-    assert!(matches!(begin(), Err(Error::Overloaded { bound: crate::edge::bound::Bound::Exports, .. })));
+    assert!(matches!(begin(), Err(Error::Overloaded { bound: crate::limit::Bound::Exports, .. })));
     drop(pending);
     eventually(|| copies(&node) == 0);
     eventually(|| begin().is_ok());

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvorum_etcd_snapshot::{Event, Reader, Revision};
 
 use super::*;
-use crate::access::{AccessChange, Grant, MONITORING, ROOT, Right, Rules};
+use crate::auth::{AccessChange, Grant, MONITORING, ROOT, Right, Rules};
 use crate::keyspace::KeyRange;
 use crate::mvcc::{EngineOptions, Store};
 

@@ -17,14 +17,14 @@ use kvorum_archive::{Archive, ArchiveError};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-use crate::backups::listing::Site;
+use crate::backups::catalog_cache::Site;
 use crate::backups::revision_times::unix_ms;
 use crate::deadline::millis;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, Meter, Store};
 use crate::store::apply::{stored_rules, with_rules};
 use crate::store::data_dir::{create_dir, forget_test_restore, test_restore};
-use crate::store::refounding::{count_keys, place_of_store};
+use crate::store::recovery::force_new_cluster::{count_keys, place_of_store};
 use crate::store::replay::{ReplayError, Replayed, Until, replay};
 use crate::store::{Level, Space};
 

@@ -7,7 +7,7 @@ use std::thread;
 use super::*;
 use crate::command::Command;
 use crate::config::ArchiveConfig;
-use crate::replica::testing::{NOWHERE, Node};
+use crate::node::replica::testing::{NOWHERE, Node};
 
 const DAY: Duration = Duration::from_secs(86_400);
 

@@ -7,8 +7,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::verdict::Standing;
-use crate::consensus::view::View;
+use super::state::Standing;
+use crate::consensus::raft_status::View;
 use crate::{LogId, NodeId, StoredMembership};
 
 /// How long a node may be without a leader before that is told; most elections are shorter.

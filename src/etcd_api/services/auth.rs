@@ -11,10 +11,10 @@ use tonic::{Request, Response, Status};
 
 use super::Context;
 use super::context::{Reply, Services};
-use crate::access::{AccessChange, Grant, ROOT, Right};
-use crate::edge::connections::Pass;
+use crate::admission::connections::Pass;
+use crate::auth::{AccessChange, Grant, ROOT, Right};
 use crate::error::Error;
-use crate::etcd_api::envelope::Envelope;
+use crate::etcd_api::grpc::request_context::Envelope;
 use crate::keyspace::KeyRange;
 
 async fn change_access<T>(

@@ -11,11 +11,12 @@ use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
+use super::Context;
 use super::context::{Reply, Services};
-use super::{Context, status};
 use crate::NodeId;
 use crate::command::MemberCard;
 use crate::error::Error;
+use crate::grpc_status;
 use crate::service::{Caller, ClusterMember, Consistency};
 
 /// How long the list after a change waits for the leader.
@@ -39,7 +40,7 @@ async fn await_member(
         if let Error::Unavailable { reason, .. } = error {
             return Status::unavailable(format!("etcdserver: {reason}"));
         }
-        refused(&error, || status::of(&error))
+        refused(&error, || grpc_status::of(&error))
     })?;
     let added = ClusterMember { id, addr, client_addr: None, is_learner, card: Some(card) };
     Ok(Response::new(pb::MemberAddResponse {
@@ -165,7 +166,7 @@ fn refused(error: &Error, invalid: impl FnOnce() -> Status) -> Status {
     } else if let Error::Conflict { code: "no_quorum", .. } = error {
         not_enough_started()
     } else {
-        status::of(error)
+        grpc_status::of(error)
     }
 }
 
@@ -189,7 +190,7 @@ impl Cluster for Services {
         if members.iter().any(|member| member.addr == addr) {
             return Err(peer_url_exists());
         }
-        let own_words = |error: Error| refused(&error, || status::of(&error));
+        let own_words = |error: Error| refused(&error, || grpc_status::of(&error));
         let id = match caller.identify(&addr).await {
             Ok(introduction) => introduction.node_id,
             // Nobody answers there.

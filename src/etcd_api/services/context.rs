@@ -7,8 +7,8 @@ use tokio::runtime::Handle;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::etcd_api::envelope::Envelope;
-use crate::etcd_api::interceptor::deadline;
+use crate::etcd_api::grpc::interceptor::deadline;
+use crate::etcd_api::grpc::request_context::Envelope;
 use crate::service::stamps::{KEY_HEADER, STAMP_HEADER};
 use crate::service::{Caller, Credentials, Service};
 

@@ -11,8 +11,8 @@ use kvorum_etcd_proto::etcdserverpb::response_op::Response;
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use tonic::Status;
 
-use super::status;
 use crate::command::{Compare, DeleteOp, Op, OpOutcome, PutOp, Relation, Target, Txn, TxnOutcome};
+use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, RevisionBounds, Sort, SortBy};
 
 /// The keys that `key` and `range_end` name.
@@ -21,15 +21,15 @@ use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, RevisionBou
 /// When the key is empty.
 pub(super) fn keys(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
     if key.is_empty() {
-        return Err(status::empty_key());
+        return Err(grpc_status::empty_key());
     }
     Ok(KeyRange::named(key, range_end))
 }
 
 pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     let keys = keys(request.key, request.range_end)?;
-    let order = SortOrder::try_from(request.sort_order).map_err(|_| status::invalid_sort_option())?;
-    let target = SortTarget::try_from(request.sort_target).map_err(|_| status::invalid_sort_option())?;
+    let order = SortOrder::try_from(request.sort_order).map_err(|_| grpc_status::invalid_sort_option())?;
+    let target = SortTarget::try_from(request.sort_target).map_err(|_| grpc_status::invalid_sort_option())?;
     let by = match target {
         SortTarget::Key => SortBy::Key,
         SortTarget::Version => SortBy::Version,
@@ -65,13 +65,13 @@ pub(super) fn range(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
 
 pub(super) fn put(request: pb::PutRequest) -> Result<PutOp, Status> {
     if request.key.is_empty() {
-        return Err(status::empty_key());
+        return Err(grpc_status::empty_key());
     }
     if request.ignore_value && !request.value.is_empty() {
-        return Err(status::value_provided());
+        return Err(grpc_status::value_provided());
     }
     if request.ignore_lease && request.lease != 0 {
-        return Err(status::lease_provided());
+        return Err(grpc_status::lease_provided());
     }
     Ok(PutOp {
         key: request.key,
@@ -90,7 +90,7 @@ pub(super) fn delete(request: pb::DeleteRangeRequest) -> Result<DeleteOp, Status
 pub(super) fn txn(request: pb::TxnRequest, max_operations: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = max_operations.checked_sub(longest) else {
-        return Err(status::too_many_operations());
+        return Err(grpc_status::too_many_operations());
     };
     let operations = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, Status> {
         list.into_iter().map(|op| operation(op, left)).collect()

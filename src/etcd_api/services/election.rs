@@ -11,12 +11,13 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
-use super::turn::{self, Contender, RETRY};
-use super::{Context, convert, leader, status};
+use super::wait_queue::{self, Contender, RETRY};
+use super::{Context, convert, require_leader};
 use crate::command::{Compare, DeleteOp, Op, PutOp, Relation, Target, Txn};
 use crate::error::Error;
-use crate::etcd_api::envelope::Envelope;
-use crate::etcd_api::interceptor::demands_leader;
+use crate::etcd_api::grpc::interceptor::demands_leader;
+use crate::etcd_api::grpc::request_context::Envelope;
+use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue};
 use crate::service::{Caller, Consistency, NotWatched, Watches};
 use crate::watch::{WatchEvent, WatchMessage, WatchRequest};
@@ -31,14 +32,14 @@ async fn as_leader(caller: &Caller, leader: &pb::LeaderKey, op: Op) -> Result<(i
     };
     let txn = Txn { compares: vec![elected], success: vec![op], failure: Vec::new() };
     let done = caller.txn(txn, None, Consistency::Linearizable).await;
-    let (revision, done) = done.map_err(|error| status::of_turn(&error))?;
+    let (revision, done) = done.map_err(|error| grpc_status::of_turn(&error))?;
     Ok((revision, done.succeeded))
 }
 
 /// The leader that a request must name.
 fn named(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
-    if leader.key.is_empty() { Err(status::empty_turn_key()) } else { Ok(leader) }
+    if leader.key.is_empty() { Err(grpc_status::empty_turn_key()) } else { Ok(leader) }
 }
 
 #[tonic::async_trait]
@@ -49,7 +50,7 @@ impl Election for Services {
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
         let contender =
             Contender { name: name.clone(), lease, value: Some(value), lost: "election: session is expired" };
-        let turn = turn::take(&self.context, caller, waiting, contender).await?;
+        let turn = wait_queue::take(&self.context, caller, waiting, contender).await?;
         Ok(Response::new(pb::CampaignResponse {
             // etcd reports the revision at which the candidate entered, not the one at which it won.
             header: Some(self.context.header(turn.enqueued)),
@@ -77,9 +78,9 @@ impl Election for Services {
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> Reply<pb::LeaderResponse> {
         let caller = self.context.caller(&request);
-        let first = turn::first(&request.into_inner().name);
+        let first = wait_queue::first(&request.into_inner().name);
         let read = caller.read(first, Consistency::Linearizable).await;
-        let (revision, found) = read.map_err(|error| status::of_turn(&error))?;
+        let (revision, found) = read.map_err(|error| grpc_status::of_turn(&error))?;
         let leader = found.items.into_iter().next();
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(response(&self.context, revision, leader)))
@@ -100,7 +101,7 @@ impl Election for Services {
             let response = observer.next().await?;
             Ok(response.map(|response| (response, observer)))
         });
-        Ok(Response::new(leader::while_served(&self.context, needs_leader, responses)))
+        Ok(Response::new(require_leader::while_served(&self.context, needs_leader, responses)))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> Reply<pb::ResignResponse> {
@@ -151,7 +152,7 @@ impl Observer {
                 Watched::Nothing => match self.look_up().await {
                     Ok(()) => continue,
                     Err(NotWatched::Failed(Error::Access(_))) => return Ok(None),
-                    Err(error) => return Err(turn::refused(&error)),
+                    Err(error) => return Err(wait_queue::refused(&error)),
                 },
                 Watched::Newcomers(session) => (session, false),
                 Watched::Leader(session) => (session, true),
@@ -159,20 +160,20 @@ impl Observer {
             match session.next().await {
                 WatchMessage::Events { events, .. } if leads => self.follow(&events),
                 WatchMessage::Events { events, .. } => {
-                    self.welcome(&events).await.map_err(|error| turn::refused(&error))?;
+                    self.welcome(&events).await.map_err(|error| wait_queue::refused(&error))?;
                 }
                 WatchMessage::Canceled { .. } => self.watched = Watched::Nothing,
                 WatchMessage::Created { .. } | WatchMessage::Progress { .. } => {}
-                WatchMessage::Closed => return Err(status::stopped()),
+                WatchMessage::Closed => return Err(grpc_status::stopped()),
             }
         }
     }
 
     async fn look_up(&mut self) -> Result<(), NotWatched> {
         let (revision, found) = loop {
-            match self.caller.read(turn::first(&self.name), Consistency::Linearizable).await {
+            match self.caller.read(wait_queue::first(&self.name), Consistency::Linearizable).await {
                 Ok(read) => break read,
-                Err(error) if turn::is_passing(&error) => tokio::time::sleep(RETRY).await,
+                Err(error) if wait_queue::is_passing(&error) => tokio::time::sleep(RETRY).await,
                 Err(error) => return Err(error.into()),
             }
         };
@@ -181,7 +182,7 @@ impl Observer {
             self.seen.push_back(response(&self.context, revision, leader));
             Watched::Leader(session)
         } else {
-            let newcomers = self.watch(turn::contenders(&self.name), revision + 1, true).await?;
+            let newcomers = self.watch(wait_queue::contenders(&self.name), revision + 1, true).await?;
             Watched::Newcomers(newcomers)
         };
         // The token may end long before the leader changes.

@@ -9,11 +9,12 @@ use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
 use super::range_stream;
-use super::{convert, counted, status};
+use super::{convert, counted};
 use crate::command::{Command, DeleteOp, Op, OpOutcome, OutcomeResult, PutOp, Txn, Write};
-use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
+use crate::grpc_status;
 use crate::keyspace::KeyRange;
+use crate::memory_budget::AnswerBytes;
 use crate::service::{Caller, Consistency};
 
 /// The status of a put that failed. A put alone that names a lease and a key that both do
@@ -22,10 +23,10 @@ async fn put_status(caller: &Caller, error: Error, lease: i64) -> Status {
     if matches!(error, Error::KeyNotFound) && lease != 0 {
         let known = caller.lease_time_to_live(lease, false, Consistency::Linearizable).await;
         if known.is_ok_and(|lease| lease.ttl < 0) {
-            return status::of(&Error::LeaseNotFound { id: lease });
+            return grpc_status::of(&Error::LeaseNotFound { id: lease });
         }
     }
-    status::of(&error)
+    grpc_status::of(&error)
 }
 
 /// Carries `op` out alone; answers the revision and what happened, with what that counts.

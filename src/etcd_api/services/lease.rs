@@ -14,9 +14,9 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
-use super::{Context, counted, leader};
+use super::{Context, counted, require_leader};
 use crate::error::Error;
-use crate::etcd_api::interceptor::demands_leader;
+use crate::etcd_api::grpc::interceptor::demands_leader;
 use crate::service::{Caller, Consistency, LeaseRenewed};
 
 /// Keep-alives of one stream that are carried out together at most.
@@ -61,7 +61,7 @@ impl Lease for Services {
         let renewals = requests.map(move |requests| renewals(&context, &caller, requests));
         // Its first failure is the last that a client hears of a stream.
         let responses = renewals.buffered(RENEWALS_AHEAD).flat_map(stream::iter);
-        Ok(Response::new(leader::while_served(&self.context, needs_leader, responses)))
+        Ok(Response::new(require_leader::while_served(&self.context, needs_leader, responses)))
     }
 
     async fn lease_time_to_live(

@@ -12,10 +12,11 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::context::{Reply, Services};
-use super::{snapshot, status};
+use super::snapshot;
 use crate::command::{Alarm, AlarmKind};
 use crate::error::Error;
 use crate::etcd_api::ETCD_LEVEL;
+use crate::grpc_status;
 use crate::service::Caller;
 
 /// The compacted revision where there was no compaction.
@@ -198,7 +199,7 @@ impl Maintenance for Services {
                 | Error::CatchUp { .. }
                 | Error::Conflict { code: "unreachable_successor", .. },
             ) => Err(Status::unknown("etcdserver: request timed out, leader transfer took too long")),
-            Err(error) => Err(status::of(&error)),
+            Err(error) => Err(grpc_status::of(&error)),
         }
     }
 

@@ -6,20 +6,19 @@
 
 mod auth;
 mod cluster;
-mod condition;
 mod context;
 mod convert;
 mod election;
-mod figures;
+mod etcd_metrics;
+mod health_probe;
 mod kv;
-mod leader;
 mod lease;
 mod lock;
 mod maintenance;
 mod range_stream;
+mod require_leader;
 mod snapshot;
-mod status;
-mod turn;
+mod wait_queue;
 mod watch;
 
 pub use context::Context;
@@ -41,7 +40,7 @@ use tonic::server::NamedService as _;
 
 use self::context::Services;
 use super::{Dispatch, MAX_STREAMED_BYTES, max_message_bytes};
-use crate::edge::inflight::AnswerBytes;
+use crate::memory_budget::AnswerBytes;
 
 /// The answer `message`, which goes on counting the `bytes` that it was made of: the interceptor takes
 /// them over until it has left.

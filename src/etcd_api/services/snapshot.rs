@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-use super::status;
+use crate::grpc_status;
 use crate::service::{Caller, EtcdExport, EtcdSnapshot};
 
 /// Bytes of a piece.
@@ -43,7 +43,7 @@ pub(super) fn stream(export: EtcdExport, caller: Caller) -> BoxStream<pb::Snapsh
         let made = match caller.may_export().await.and(made) {
             Ok(made) => made,
             // Nobody receives it if the client is gone.
-            Err(error) => return drop(next.send(Err(status::of(&error))).await),
+            Err(error) => return drop(next.send(Err(grpc_status::of(&error))).await),
         };
         // Its place is given back at the end of this task.
         let EtcdSnapshot { file, size, .. } = made;

@@ -11,11 +11,11 @@ use std::task::{self, Poll};
 
 use bytes::Bytes;
 use futures_util::stream;
-use kvorum_etcd_proto::changes::{Aside, Changes};
 use kvorum_etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use kvorum_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use kvorum_etcd_proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use kvorum_etcd_proto::mvccpb::event::EventType;
+use kvorum_etcd_proto::watch_encoding::{Aside, Changes};
 use kvorum_etcd_proto::{etcdserverpb as pb, mvccpb};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, BoxStream, Service as TowerService, http};
@@ -23,8 +23,9 @@ use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::context::{Reply, Services};
-use super::{Context, convert, leader, status};
-use crate::etcd_api::interceptor::demands_leader;
+use super::{Context, convert, require_leader};
+use crate::etcd_api::grpc::interceptor::demands_leader;
+use crate::grpc_status;
 use crate::keyspace::{KeyRange, KeyValue, Record};
 use crate::mvcc::ChangeKind;
 use crate::service::{NotWatched, Watches};
@@ -83,7 +84,7 @@ impl Watch for Services {
             let response = watching.next().await?;
             Ok(Some((response, watching)))
         });
-        let mut answer = Response::new(leader::while_served(&self.context, needs_leader, responses));
+        let mut answer = Response::new(require_leader::while_served(&self.context, needs_leader, responses));
         answer.extensions_mut().insert(aside);
         Ok(answer)
     }
@@ -200,11 +201,11 @@ impl Watching {
                 },
                 cancel_reason: match reason {
                     CancelReason::ByClient | CancelReason::Compacted { .. } => String::new(),
-                    CancelReason::Forbidden(refusal) => in_go(&status::of(&refusal.into())),
+                    CancelReason::Forbidden(refusal) => in_go(&grpc_status::of(&refusal.into())),
                 },
                 ..of(id, revision)
             },
-            WatchMessage::Closed => return Err(status::stopped()),
+            WatchMessage::Closed => return Err(grpc_status::stopped()),
         })
     }
 }
@@ -216,7 +217,7 @@ fn why_not(error: &NotWatched) -> String {
             "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
         }
         NotWatched::Refused(refusal @ WatchRefusal::TooMany { .. }) => format!("etcdserver: {refusal}"),
-        NotWatched::Failed(error) => in_go(&status::of(error)),
+        NotWatched::Failed(error) => in_go(&grpc_status::of(error)),
     }
 }
 

@@ -12,7 +12,7 @@ use kvorum_etcd_proto::v3lockpb::{LockRequest, LockResponse};
 use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
-use super::super::connection::MAX_LASTING;
+use super::super::grpc::connection::MAX_LASTING;
 use super::*;
 
 const MANY: usize = 10_000;
@@ -26,7 +26,7 @@ impl Fixture {
         // A busy machine may take long for so many.
         let body_patience = 4 * PATIENCE;
         let options = EtcdOptions {
-            gate: super::gate(max_inflight_requests, &crate::edge::inflight::InflightBytes::new(8 << 20)),
+            gate: super::gate(max_inflight_requests, &crate::memory_budget::InflightBytes::new(8 << 20)),
             body_patience,
             ..limits()
         };

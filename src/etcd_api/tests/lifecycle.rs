@@ -17,11 +17,11 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 use tungstenite::client::IntoClientRequest as _;
 
 use super::*;
+use crate::admission::connections::Connections;
 use crate::command::AlarmKind;
 use crate::config::ConsoleMode;
-use crate::edge::connections::Connections;
-use crate::edge::descriptors::Shares;
-use crate::edge::inflight::InflightBytes;
+use crate::fd_limit::Shares;
+use crate::memory_budget::InflightBytes;
 use crate::network::{HttpOptions, etcd_gateway, start_peer};
 
 fn lock(name: &'static str) -> LockRequest {
@@ -423,7 +423,7 @@ async fn clients_that_vanish_are_noticed() {
     let client = TcpStream::connect(fixture.addr()).await.unwrap();
     let addr = client.local_addr().unwrap();
     let noticing = async {
-        while !crate::edge::sockets::is_kept_alive(fixture.addr(), addr) {
+        while !crate::admission::sockets::is_kept_alive(fixture.addr(), addr) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

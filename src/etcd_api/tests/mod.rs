@@ -1,8 +1,8 @@
 //! The front over real sockets, with two small services behind it: locks for simple calls and
 //! watches for streams.
 
+mod abusive_clients;
 mod bursts;
-mod hostile;
 mod lifecycle;
 mod services;
 mod tls;
@@ -27,10 +27,10 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::services::{Locks, Watches};
 use super::*;
+use crate::admission::connections::Pass;
 use crate::command::Alarm;
 use crate::config::Limits;
-use crate::edge::connections::Pass;
-use crate::edge::inflight::InflightBytes;
+use crate::memory_budget::InflightBytes;
 use crate::metrics::Figures;
 use crate::service::Credentials;
 

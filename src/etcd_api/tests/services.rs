@@ -17,7 +17,7 @@ pub(super) struct Locks;
 #[tonic::async_trait]
 impl Lock for Locks {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let remote = crate::etcd_api::envelope::Envelope::of(request.extensions()).client.addr;
+        let remote = crate::etcd_api::grpc::request_context::Envelope::of(request.extensions()).client.addr;
         let name = request.into_inner().name;
         let key = match &*name {
             b"hang" => std::future::pending().await,

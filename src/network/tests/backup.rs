@@ -3,10 +3,10 @@
 use std::io::Read as _;
 use std::time::{Duration, Instant};
 
-use kvorum_backup::Verified;
+use kvorum_backup_format::Verified;
 
 use super::{Client, Fixture, Setup, eventually};
-use crate::network::server::Patience;
+use crate::network::http::server::Patience;
 
 /// How many copies of the state lie there for backups.
 fn copies(t: &Fixture) -> usize {
@@ -44,7 +44,7 @@ fn a_backup_is_a_file_whose_revision_is_told() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("b.backup");
     std::fs::write(&path, &answer.body).unwrap();
-    let Verified { header, .. } = kvorum_backup::verify(&path).unwrap();
+    let Verified { header, .. } = kvorum_backup_format::verify(&path).unwrap();
     assert_eq!(header.revision, t.revision());
     assert_eq!(answer.header("x-kvorum-revision"), Some(header.revision.to_string().as_str()));
 

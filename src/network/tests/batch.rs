@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::wire::request;
+use super::raw_client::request;
 use super::{Fixture, eventually, limits};
 use crate::config::Limits;
 

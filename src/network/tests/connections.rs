@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::wire::{Client, request};
+use super::raw_client::{Client, request};
 use super::{Fixture, Setup, eventually};
-use crate::edge::descriptors::Shares;
-use crate::network::server::Patience;
+use crate::fd_limit::Shares;
+use crate::network::http::server::Patience;
 
 /// A server with few places, on which heads may take a tenth of a second.
 fn small(clients: usize) -> Fixture {

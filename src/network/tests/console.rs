@@ -1,9 +1,9 @@
 //! The console, as browsers are given it.
 
 use super::{Fixture, Setup};
-use crate::access::{AccessChange, ROOT};
+use crate::admission::cors::CONSOLE;
+use crate::auth::{AccessChange, ROOT};
 use crate::config::ConsoleMode;
-use crate::edge::origins::CONSOLE;
 
 const BROWSER: (&str, &str) = ("Accept", "text/html,application/xhtml+xml,*/*;q=0.8");
 

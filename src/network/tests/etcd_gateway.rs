@@ -47,7 +47,7 @@ fn heads_are_carried_both_ways() {
             request.method(),
             request.uri(),
             request.headers().get("authorization"),
-            request.extensions().get::<crate::edge::client::Client>().unwrap().addr.is_some()
+            request.extensions().get::<crate::admission::client_info::Client>().unwrap().addr.is_some()
         );
         let mut response = Response::new(whole(said));
         *response.status_mut() = hyper::StatusCode::IM_A_TEAPOT;

@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_tls::Acceptor;
 
-use super::wire::{Answer, Client};
+use super::raw_client::{Answer, Client};
 use crate::NodeId;
+use crate::admission::connections::Connections;
+use crate::admission::cors::Origins;
 use crate::command::{Command, Op, PutOp, Txn};
 use crate::config::{Config, ConsoleMode, Limits};
-use crate::edge::connections::Connections;
-use crate::edge::descriptors::Shares;
-use crate::edge::origins::Origins;
+use crate::fd_limit::Shares;
 use crate::metrics::Form;
-use crate::network::server::{Patience, start_with};
+use crate::network::http::server::{Patience, start_with};
 use crate::network::{HttpOptions, HttpServer, bind, raft};
-use crate::replica::testing::Node;
+use crate::node::replica::testing::Node;
 use crate::service::{Consistency, Sight};
 
 /// Keys, and bytes of values, that a transaction sets while a store is filled.
@@ -220,7 +220,7 @@ impl Fixture {
             .node
             .replica
             .service
-            .figures(&Sight::Of(crate::access::Author::Operator))
+            .figures(&Sight::Of(crate::auth::Author::Operator))
             .encode(Form::Classic);
         let mut values = figures.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         values.next().unwrap().parse().unwrap()

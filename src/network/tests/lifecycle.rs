@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use actix_web::{HttpResponse, web};
 
-use super::wire::{Client, request};
+use super::raw_client::{Client, request};
 use super::{Fixture, Setup, eventually, limits, options};
 use crate::config::Limits;
-use crate::network::server::Patience;
+use crate::network::http::server::Patience;
 use crate::network::{bind, start, start_peer};
 use crate::service::peers::PATHS;
 
@@ -222,7 +222,7 @@ fn clients_that_vanish_are_noticed() {
     let t = Fixture::new();
     let client = t.client();
     let addr = client.stream().local_addr().unwrap();
-    eventually(|| crate::edge::sockets::is_kept_alive(t.addr(), addr));
+    eventually(|| crate::admission::sockets::is_kept_alive(t.addr(), addr));
 }
 
 fn raft(config: &mut web::ServiceConfig) {

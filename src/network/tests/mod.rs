@@ -4,34 +4,34 @@
 //! is what a client can do and not what a client library would.
 
 mod backup;
+mod base_api;
 mod batch;
 mod cluster;
 mod connections;
 mod console;
+mod cors;
 mod etcd_gateway;
 mod fixture;
 mod history;
-mod hostile;
 mod keys;
 mod leaderless;
 mod leases;
 mod lifecycle;
 mod listing;
+mod malformed_requests;
 mod members;
 mod openapi;
-mod pages;
-mod seed;
+mod raw_client;
 mod tls;
 mod txn;
 mod watch;
-mod wire;
 
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use self::fixture::{Fixture, Setup, limits, options};
-use self::wire::{Answer, Client};
+use self::raw_client::{Answer, Client};
 
 impl Answer {
     /// Checks that this is a documented error, and returns its details.

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::*;
 use crate::config::Limits;
-use crate::network::server::Patience;
+use crate::network::http::server::Patience;
 
 /// An authority, and a server that has a certificate of it for clients and for members, who must both
 /// show one.

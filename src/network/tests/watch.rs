@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Fixture;
-use super::wire::{Client, request};
+use super::raw_client::{Client, request};
 
 /// The figure of questions for the newest revision that a leader confirms.
 const QUESTIONS: &str = "kvorum_reads_linearizable_total";

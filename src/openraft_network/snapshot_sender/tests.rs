@@ -18,11 +18,11 @@ use tokio::sync::{oneshot, watch};
 use super::super::snapshot_receiver::{ReceiveError, Received, receive};
 use super::*;
 use crate::command::Command;
-use crate::edge::inflight::InflightBytes;
 use crate::engine::EngineOptions;
+use crate::memory_budget::InflightBytes;
 use crate::store::StateMachineStore;
 use crate::store::data_dir::DataDir;
-use crate::store::log_codec::{LeaderId, Payload};
+use crate::store::log::codec::{LeaderId, Payload};
 use crate::{Entry, LogId, Member, Membership};
 
 fn log_id(index: u64) -> LogId {

@@ -6,7 +6,7 @@
 //! damaged.
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::command::{Alarm, AlarmKind, Command, Idempotency, OutcomeResult, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;

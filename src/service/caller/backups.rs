@@ -3,7 +3,7 @@
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::backups::backup::Backup;
 use crate::backups::etcd_export::EtcdExport;
 use crate::backups::status::BackupStatus;

@@ -6,22 +6,22 @@ use std::collections::BTreeSet;
 
 use super::Caller;
 use crate::NodeId;
-use crate::access::{Author, Request};
+use crate::admission::controller::CallPermit;
+use crate::auth::{Author, Request};
 use crate::backups::revision_times::unix_ms;
 use crate::command::{Command, MemberCard, MemberChange, MemberMove, OutcomeResult, Write, member_id};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
-use crate::edge::gate::CallPermit;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
-use crate::members::greeting::Introduction;
+use crate::maintenance::snapshots::SnapshotInfo;
+use crate::members::handshake::Introduction;
 use crate::members::list::ClusterMember;
 use crate::members::status::Status;
+use crate::service::hot_prefixes::LoadByPrefix;
 use crate::service::metrics::Sight;
-use crate::service::prefix_load::LoadByPrefix;
+use crate::service::metrics_history::TimelineStep;
 use crate::service::status::{ClusterStatus, StateHash};
-use crate::service::timeline::TimelineStep;
-use crate::upkeep::snapshots::SnapshotInfo;
 
 /// The most members that may be awaited: the leader calls each of them.
 const MAX_AWAITED: usize = 100;

@@ -7,13 +7,13 @@
 use bytes::Bytes;
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::mvcc::{Meter, Recap, RecapQuery, Store, Versions, VersionsQuery};
-use crate::store::refounding::began_empty;
+use crate::store::recovery::force_new_cluster::began_empty;
 
 /// Versions of a key, and when they were made.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Caller;
-use crate::access::{AccessRefusal, Request};
+use crate::auth::{AccessRefusal, Request};
 use crate::command::{Command, OutcomeResult, Write};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
-use crate::edge::inflight::AnswerBytes;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::leases::renewals::LeaseRenewed;
+use crate::memory_budget::AnswerBytes;
 use crate::mvcc::{Meter, ReadError, Room, Store};
 use crate::store::MAX_ANSWER_BYTES;
 

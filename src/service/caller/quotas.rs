@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::command::{Command, OutcomeResult, QuotaChange, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
 use crate::mvcc::Quota;
-use crate::service::check::check_key;
+use crate::service::validate::check_key;
 
 /// About how many quotas there can be: all are in memory, and a batch that changes one copies them.
 const MAX_QUOTAS: usize = 1_000;

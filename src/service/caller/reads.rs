@@ -1,7 +1,7 @@
 //! Reads: confirm first if the caller wants the latest, then read the local state.
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;
 use crate::mvcc::{Lookup, Meter, Page, RangeQuery, Readable, Store};

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::Caller;
-use crate::access::Request;
+use crate::auth::Request;
 use crate::command::{
     Command, Idempotency, MAX_BUMPED_REVISION, Op, OpOutcome, OutcomeResult, Txn, TxnOutcome, Write,
 };
@@ -17,7 +17,7 @@ use crate::deadline::Deadline;
 use crate::error::Error;
 use crate::keyspace::{KeyRange, RangeRequest, RangeResult};
 use crate::mvcc::{Meter, ReadError, Room, Store};
-use crate::service::check::{check_range, check_txn};
+use crate::service::validate::{check_range, check_txn};
 use crate::store::MAX_ANSWER_BYTES;
 
 /// Most single keys that a transaction reads where it is.

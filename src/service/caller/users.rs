@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Caller;
-use crate::access::{AccessChange, Author, ROOT, Request, Right, Rules};
+use crate::auth::{AccessChange, Author, ROOT, Request, Right, Rules};
 use crate::command::{Command, Write};
 use crate::consensus::consistency::Consistency;
 use crate::error::Error;

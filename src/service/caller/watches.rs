@@ -9,11 +9,11 @@ use std::collections::HashMap;
 use tokio::sync::watch;
 
 use super::Caller;
-use crate::access::{AccessRefusal, Author};
+use crate::auth::{AccessRefusal, Author};
 use crate::config::CallKind;
-use crate::edge::bound::Bound;
 use crate::error::Error;
 use crate::keyspace::KeyRange;
+use crate::limit::Bound;
 use crate::watch::{ALL_WATCHERS, CancelReason, WatchMessage, WatchRefusal, WatchRequest, WatchSession};
 
 /// Why a watcher was not created.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Caller;
-use crate::access::{AccessRefusal, Author, Request};
+use crate::admission::controller::CallPermit;
+use crate::auth::{AccessRefusal, Author, Request};
 use crate::command::{AlarmKind, Command, Idempotency, Outcome, Subject};
 use crate::config::CallKind;
 use crate::consensus::consistency::Consistency;
-use crate::edge::gate::CallPermit;
 use crate::error::Error;
-use crate::service::check::{check_key, check_value};
 use crate::service::probes::no_leader;
+use crate::service::validate::{check_key, check_value};
 
 /// Longest idempotency token in bytes.
 const MAX_TOKEN_BYTES: usize = 256;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::tokens::{
+use super::idempotency::{
     CLEARED_PER_COMMAND, EXPIRY, MAX_TOKENS, TOKEN, Token, TokenBook, expiry_key, read_expiry_key,
 };
 use super::*;
@@ -13,10 +13,10 @@ use crate::command::{FEATURE_LEVEL, Idempotency};
 use crate::engine::EngineOptions;
 use crate::mvcc::Store;
 
-mod access;
 mod agreement;
 mod alarms;
-mod answers;
+mod auth;
+mod large_responses;
 mod leases;
 mod members;
 mod quotas;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::creation::write_atomically;
+use super::atomic_write::write_atomically;
 use super::{DataDirError, FORMAT};
 use crate::error::StorageError;
 use crate::{LogId, NodeId};

@@ -63,7 +63,7 @@ pub enum ReplayError {
     },
     /// A copy of the state can't be written.
     #[error(transparent)]
-    Unpack(#[from] kvorum_backup::ReadError),
+    Unpack(#[from] kvorum_backup_format::ReadError),
     /// The state can't be written or read.
     #[error(transparent)]
     Storage(#[from] StorageError),

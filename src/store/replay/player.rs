@@ -7,17 +7,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_archive::{Position, Segment};
-use kvorum_backup::{Decoder, Fault, Header, Part, Unpacker};
+use kvorum_backup_format::{Decoder, Fault, Header, Part, Unpacker};
 
 use super::{Object, ReplayError};
-use crate::access::Rules;
+use crate::auth::Rules;
 use crate::codec::Reader;
 use crate::error::StorageError;
 use crate::mvcc::{EngineOptions, ReadError, Store};
-use crate::store::applied::Applied;
+use crate::store::applied_state::Applied;
 use crate::store::apply::{stored_rules, with_rules};
 use crate::store::entry_batch::{EntryBatch, commands_of};
-use crate::store::log_codec::read_entry;
+use crate::store::log::codec::read_entry;
 
 /// Most entries in one write batch.
 const ENTRIES_PER_BATCH: usize = 1_024;

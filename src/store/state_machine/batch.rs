@@ -12,15 +12,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::StateMachineStore;
-use crate::access::Rules;
+use crate::auth::Rules;
 use crate::command::Outcomes;
-use crate::edge::inflight::InflightBytes;
 use crate::error::StorageError;
+use crate::memory_budget::InflightBytes;
 use crate::mutants::Mutant;
 use crate::mvcc::Store;
-use crate::store::applied::Applied;
+use crate::store::applied_state::Applied;
 use crate::store::entry_batch::{EntryBatch, commands_of};
-use crate::store::slow::Slow;
+use crate::store::slow_warning::Slow;
 use crate::{LogId, TypeConfig};
 
 /// Most entries in one write batch. Large enough to amortise the batch, small

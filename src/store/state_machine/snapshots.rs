@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::{Shared, StateMachineStore};
 use crate::error::StorageError;
 use crate::mutants::Mutant;
-use crate::store::applied::Applied;
+use crate::store::applied_state::Applied;
 use crate::store::snapshot::{self, SnapshotDir, StateCopy};
 use crate::store::{apply, generation};
 use crate::tasks;

@@ -1,7 +1,7 @@
 //! States out of an archive of the made-up log, held against what a node had at the time.
 
 use kvorum_archive::{Archive, End, Mark, Position, Segment, SegmentHeader, Target};
-use kvorum_backup::Header;
+use kvorum_backup_format::Header;
 use twox_hash::XxHash3_64;
 
 use super::*;
@@ -126,7 +126,7 @@ impl Archived {
             release: "0.1.0".to_owned(),
         };
         let mut pieces = Vec::new();
-        let packed = kvorum_backup::pack(&copy, &header, |piece| {
+        let packed = kvorum_backup_format::pack(&copy, &header, |piece| {
             pieces.push(piece);
             Ok(())
         });

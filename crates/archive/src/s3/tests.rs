@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 
-use kvorum_scripted::{Request, Scripted, Step};
+use kvorum_mock_server::{Request, Scripted, Step};
 use object_store::path::Path as ObjectPath;
 
 use super::*;
 use crate::error::ArchiveError;
-use crate::objects::Objects;
+use crate::object_io::Objects;
 use crate::target::Target;
 
 /// Settings that lead to a server on this machine.

@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 
 use super::{SecretArgs, parse_duration};
 use crate::contexts::{Context, Contexts, Reception};
+use crate::credential_args::{Credentials, LoginArgs};
 use crate::failure::Failure;
 use crate::local::found_secret;
-use crate::login::{Credentials, LoginArgs};
 use crate::output::{Io, quoted};
 
 /// How long a command goes on when nobody listens at any endpoint: enough for a

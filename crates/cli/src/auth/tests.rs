@@ -1,6 +1,6 @@
 //! `auth` as an administrator sees it, against a scripted node.
 
-use kvorum_scripted::{Request, Scripted, Step};
+use kvorum_mock_server::{Request, Scripted, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;

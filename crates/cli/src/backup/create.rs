@@ -9,13 +9,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kvorum_backup::{Decoder, Fault, Header, Part};
+use kvorum_backup_format::{Decoder, Fault, Header, Part};
 use kvorum_client::Error;
 
-use super::{Stored, UNUSABLE, when};
+use super::{Stored, UNUSABLE, timestamp};
 use crate::args::{ClientArgs, ConsistencyArg, LONG_TIMEOUT};
+use crate::atomic_file::{PRIVATE, Unfinished, folder_of, private, remove_abandoned, suffixed, sync_name};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, Unfinished, folder_of, private, remove_abandoned, suffixed, sync_name};
 use crate::output::{Io, human_size};
 use crate::signals::StopSignals;
 
@@ -130,7 +130,7 @@ fn check(decoder: &mut Decoder, mut piece: &[u8]) -> Result<Option<Header>, Faul
 }
 
 fn name_of(header: &Header) -> String {
-    format!("{PREFIX}{}-{}.{EXTENSION}", header.revision, when::name(header.created_ms))
+    format!("{PREFIX}{}-{}.{EXTENSION}", header.revision, timestamp::name(header.created_ms))
 }
 
 /// The failure of a backup that no node has begun to send.

@@ -13,8 +13,8 @@ use serde_json::json;
 use super::{UNUSABLE, end};
 use crate::args::ClientArgs;
 use crate::failure::{Exit, Failure};
-use crate::moment::{now_ms, parse_moment, passed, written_time};
 use crate::output::{Io, counted, human_size};
+use crate::time_spec::{now_ms, parse_moment, passed, written_time};
 
 /// How late an archive may be, in milliseconds.
 const LATEST_MS: u64 = 5 * 60_000;

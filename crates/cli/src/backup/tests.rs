@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use tempfile::TempDir;
 
 use super::*;
@@ -28,7 +28,7 @@ fn backup(cluster: &str, revision: i64) -> Vec<u8> {
         release: "0.1.0".to_owned(),
     };
     let mut bytes = Vec::new();
-    let packed = kvorum_backup::pack(folder.path(), &header, |piece| {
+    let packed = kvorum_backup_format::pack(folder.path(), &header, |piece| {
         bytes.extend_from_slice(&piece);
         Ok(())
     });

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use kvorum_certs::{Authority, Certified, Error, Facts, Role, Subject};
 
 use super::FAILED;
+use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, replace};
 
 /// The name of the authority's files.
 pub(super) const AUTHORITY: &str = "ca";

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use kvorum_scripted::{Scripted, Secured, Step, Terms};
+use kvorum_mock_server::{Scripted, Secured, Step, Terms};
 use serde_json::Value;
 use tempfile::TempDir;
 

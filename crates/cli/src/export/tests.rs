@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvorum_scripted::{Request, Scripted, Step};
+use kvorum_mock_server::{Request, Scripted, Step};
 use serde_json::json;
 
 use super::*;

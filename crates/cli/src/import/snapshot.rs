@@ -15,7 +15,7 @@ use kvorum_client::{Client, ListOptions, Range};
 use kvorum_etcd_snapshot::{Event, ReadError, Reader, Revision};
 use serde_json::json;
 
-use super::{Record, Source, access, run, summary};
+use super::{Record, Source, auth, run, summary};
 use crate::failure::Failure;
 use crate::lock::is_lock_key;
 use crate::output::{Io, Object, counted};
@@ -45,7 +45,7 @@ pub(super) async fn import(
     let mut imported = run(client, &mut source, 0, io).await?;
     imported.revision = imported.revision.or(bumped);
     let (detached, locks) = (source.leased, source.locks);
-    let carried = access::carry(client, &reader, io).await?;
+    let carried = auth::carry(client, &reader, io).await?;
     if io.is_json() {
         let done = json!({
             "imported": imported.keys, "revision": imported.revision, "etcd_revision": revision,

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use kvorum_etcd_snapshot::{
     Alarm, Auth, Event, KeyValue, Lease, Permission, Revision, Role, SnapshotInfo, User, UserOptions, Writer,
 };
-use kvorum_scripted::{Request, Scripted, Step};
+use kvorum_mock_server::{Request, Scripted, Step};
 
 use super::*;
 use crate::failure::Exit;

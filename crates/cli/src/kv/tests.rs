@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use serde_json::json;
 
 use crate::failure::Exit;

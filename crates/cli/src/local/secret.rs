@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::plan::Plan;
 use super::{DEFAULT_FOLDER, FAILED};
+use crate::atomic_file::{PRIVATE, replace};
 use crate::failure::Failure;
-use crate::files::{PRIVATE, replace};
 
 /// The file in the cluster's folder, and in that of each node, where `serve` looks for it.
 const NAME: &str = "secret";

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use tokio::task::yield_now;
 use tonic::Status;
 
-use super::side::{MIGRATION, Side};
+use super::endpoint::{MIGRATION, Side};
+use crate::atomic_file::{Unfinished, private, suffixed};
 use crate::failure::Failure;
-use crate::files::{Unfinished, private, suffixed};
 use crate::output::{Io, human_size, quoted};
 
 /// Bytes between two looks at how far it is.

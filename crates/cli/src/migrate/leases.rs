@@ -12,9 +12,9 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::{Code, Status};
 
-use super::comparison::Leased;
+use super::endpoint::Side;
 use super::replay::{compare, nested};
-use super::side::Side;
+use super::verify::Leased;
 
 /// Leases that are asked for or granted side by side.
 const AT_ONCE: usize = 32;

@@ -9,15 +9,15 @@
 //! No key of the old cluster is ever written. If the command ends before the hand-over is complete, the old
 //! cluster goes on, and the next run takes up the new one where it is.
 
-mod access;
-mod brake;
-mod comparison;
+mod auth;
+mod change_feed;
 mod connect;
 mod copy;
-mod feed;
+mod endpoint;
 mod leases;
 mod replay;
-mod side;
+mod verify;
+mod write_freeze;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -28,14 +28,14 @@ use kvorum_client_tls::{Options as TlsOptions, Tls};
 use serde_json::json;
 use tonic::Status;
 
-use self::brake::Brake;
-use self::comparison::{Comparison, count_keys};
-use self::feed::Feed;
+use self::change_feed::Feed;
+use self::endpoint::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
 use self::replay::Replay;
-use self::side::{BEGIN_ANEW, MIGRATION, PATIENCE, Side};
+use self::verify::{Comparison, count_keys};
+use self::write_freeze::Brake;
 use crate::args::{OutputArgs, help};
+use crate::credential_args::LoginArgs;
 use crate::failure::{Exit, Failure};
-use crate::login::LoginArgs;
 use crate::output::{Io, counted};
 use crate::signals::StopSignals;
 
@@ -329,7 +329,7 @@ impl Run<'_> {
         io.stage("comparing all keys once more");
         let comparison = self.compare(Comparison::of_revisions(), replay, feed, io).await?;
         let leases = leases::read(old, comparison.leased).await.map_err(of_old)?;
-        let carried = access::carry(old, new).await;
+        let carried = auth::carry(old, new).await;
         let without_password = carried.unwrap_or_else(|status| {
             // Keys are what counts now, and users can be changed later.
             io.clear_progress();

@@ -19,8 +19,8 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::Status;
 
-use super::feed::{Change, Feed};
-use super::side::{BEGIN_ANEW, MIGRATION, Side, revision_of};
+use super::change_feed::{Change, Feed};
+use super::endpoint::{BEGIN_ANEW, MIGRATION, Side, revision_of};
 use crate::failure::{Exit, Failure};
 use crate::output::Io;
 

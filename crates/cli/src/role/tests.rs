@@ -1,6 +1,6 @@
 //! `role` as an administrator sees it, against a scripted node.
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;

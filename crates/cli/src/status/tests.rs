@@ -1,6 +1,6 @@
 //! The table of nodes: a healthy cluster, one with a node down, and none at all.
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;
@@ -252,7 +252,7 @@ async fn of_two_nodes_that_believe_they_lead_only_the_later_is_the_leader() {
     for id in [1, 2] {
         let mut own = status(id, "leader");
         (own["leader_id"], own["term"]) = (json!(id), json!(id));
-        let answer = move |request: &kvorum_scripted::Request| match request.target.as_str() {
+        let answer = move |request: &kvorum_mock_server::Request| match request.target.as_str() {
             "/v1/members" => Step::error(409, "not_initialized"),
             _ => reply(&own),
         };

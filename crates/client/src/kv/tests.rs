@@ -1,7 +1,7 @@
 //! The bytes that single-key calls send and how their answers are read.
 
 use super::*;
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 
 fn client(node: &Scripted) -> Client {
     Client::builder().endpoints([node.addr()]).build().unwrap()

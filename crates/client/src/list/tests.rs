@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 
 fn client(node: &Scripted) -> Client {
     Client::builder().endpoints([node.addr()]).build().unwrap()

@@ -1,6 +1,6 @@
 //! When the client takes a stamp, keeps it and gives up, against scripted nodes.
 
-use kvorum_scripted::{Request, Scripted, Step};
+use kvorum_mock_server::{Request, Scripted, Step};
 use serde_json::json;
 
 use super::*;

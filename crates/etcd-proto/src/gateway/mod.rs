@@ -25,18 +25,18 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use crate::{MalformedRequest, Method, aside, method_at};
-use documents::Documents;
 use frames::{Messages, frame};
+use json_stream::Documents;
 
-mod answer;
-mod documents;
+mod body_timeout;
 mod frames;
-mod prompt;
+mod json_stream;
+mod response;
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Refusal, failed, http_status};
-pub use prompt::PromptBody;
+pub use body_timeout::PromptBody;
+pub use response::{Refusal, failed, http_status};
 
 /// The costs that a body may cause.
 #[derive(Debug, Clone, Copy)]
@@ -88,10 +88,10 @@ where
     {
         let (head, body) = request.into_parts();
         let Some(method) = method_at(head.uri.path()) else {
-            return answer::failed(&Status::not_found("Not Found"));
+            return response::failed(&Status::not_found("Not Found"));
         };
         if head.method != http::Method::POST {
-            return answer::failed(&Status::unimplemented("Method Not Allowed"));
+            return response::failed(&Status::unimplemented("Method Not Allowed"));
         }
         let call = |body| {
             let mut call = Request::new(body);
@@ -110,7 +110,7 @@ where
         } else {
             let message = match message(method, body, self.limits).await {
                 Ok(message) => message,
-                Err(status) => return answer::failed(&status),
+                Err(status) => return response::failed(&status),
             };
             let call = call(Body::new(Full::new(frame(&message))));
             if method.server_streaming {
@@ -124,23 +124,25 @@ where
     async fn simple(&mut self, method: &Method, call: Request<Body>) -> Response<Body> {
         let response = self.call(call).await;
         if let Some(status) = failure(response.headers()) {
-            return answer::failed(&status);
+            return response::failed(&status);
         }
         let mut responses = Responses::new(response.into_body());
         let message = match responses.next().await {
             Some(Ok(message)) => message,
-            Some(Err(status)) => return answer::failed(&status),
-            None => return answer::failed(&Status::internal("the call ended without a response")),
+            Some(Err(status)) => return response::failed(&status),
+            None => return response::failed(&Status::internal("the call ended without a response")),
         };
         // The status comes after the message, and only it says whether the call succeeded.
         match responses.next().await {
             None => {}
-            Some(Err(status)) => return answer::failed(&status),
-            Some(Ok(_)) => return answer::failed(&Status::internal("the call gave more than one response")),
+            Some(Err(status)) => return response::failed(&status),
+            Some(Ok(_)) => {
+                return response::failed(&Status::internal("the call gave more than one response"));
+            }
         }
         match to_json(method, message).await {
-            Ok(json) => answer::json(StatusCode::OK, json),
-            Err(status) => answer::failed(&status),
+            Ok(json) => response::json(StatusCode::OK, json),
+            Err(status) => response::failed(&status),
         }
     }
 
@@ -156,21 +158,21 @@ where
     ) -> Response<Body> {
         let response = tokio::select! {
             biased;
-            status = requests_failed(&mut failed) => return answer::stream_refused(&status),
+            status = requests_failed(&mut failed) => return response::stream_refused(&status),
             response = self.call(call) => response,
         };
         if let Some(status) = failure(response.headers()) {
-            return answer::stream_refused(&status);
+            return response::stream_refused(&status);
         }
         let mut responses = Responses::new(response.into_body());
         let first = match line(&mut responses, method, &mut failed).await {
             Some(Ok(line)) => line,
-            Some(Err(status)) => return answer::stream_refused(&status),
-            None => return answer::with_body(StatusCode::OK, Body::empty()),
+            Some(Err(status)) => return response::stream_refused(&status),
+            None => return response::with_body(StatusCode::OK, Body::empty()),
         };
         let first = stream::iter([Ok(Frame::data(first))]);
         let lines = first.chain(lines(responses, method, failed));
-        answer::with_body(StatusCode::OK, Body::new(StreamBody::new(lines)))
+        response::with_body(StatusCode::OK, Body::new(StreamBody::new(lines)))
     }
 
     async fn call(&mut self, call: Request<Body>) -> Response<Body> {
@@ -217,12 +219,12 @@ where
 {
     let max = limits.max_document_bytes;
     if body.size_hint().lower() > max as u64 {
-        return Err(answer::too_large());
+        return Err(response::too_large());
     }
     let whole = Limited::new(PromptBody::new(body, limits.body_patience), max).collect().await;
     let whole = whole.map_err(|error| match error.downcast::<Status>() {
         Ok(status) => *status,
-        Err(_) => answer::too_large(),
+        Err(_) => response::too_large(),
     })?;
     let whole = whole.to_bytes();
     if whole.trim_ascii().is_empty() {
@@ -271,7 +273,7 @@ where
             match reading.body.frame().await {
                 // Trailers say nothing here.
                 Some(Ok(part)) => reading.documents.push(part.data_ref().map_or(&[], |data| data)),
-                Some(Err(error)) => break Err(answer::broken_off(&error.into())),
+                Some(Err(error)) => break Err(response::broken_off(&error.into())),
                 None => match reading.documents.finish() {
                     Ok(()) => return None,
                     Err(status) => break Err(status),
@@ -301,7 +303,7 @@ async fn line(
         next = responses.next() => next,
     };
     Some(match next? {
-        Ok(message) => to_json(method, message).await.map(|json| answer::stream_line(&json)),
+        Ok(message) => to_json(method, message).await.map(|json| response::stream_line(&json)),
         Err(status) => Err(status),
     })
 }
@@ -316,7 +318,7 @@ fn lines(
         let (mut responses, mut failed) = writing?;
         Some(match line(&mut responses, method, &mut failed).await? {
             Ok(line) => (Ok(Frame::data(line)), Some((responses, failed))),
-            Err(status) => (Ok(Frame::data(answer::stream_failed(&status))), None),
+            Err(status) => (Ok(Frame::data(response::stream_failed(&status))), None),
         })
     })
 }

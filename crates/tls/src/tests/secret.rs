@@ -202,5 +202,5 @@ async fn a_client_that_speaks_tls_to_a_port_in_plain_text_hears_so_beside_a_secr
     let connector = TlsConnector::from(Arc::new(client(&folder.authority, None)));
     let error = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap_err();
     let plain = rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType);
-    assert_eq!(cause::tls_error(&error), Some(&plain));
+    assert_eq!(handshake_error::tls_error(&error), Some(&plain));
 }

@@ -8,8 +8,8 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 
 use super::{Server, refused, wrap};
-use crate::answer::Reply;
 use crate::generate::{ROOT, ROOT_PASSWORDS};
+use crate::response::Reply;
 use crate::users::{Name, Roles, Users, Who};
 
 type Token = MetadataValue<Ascii>;

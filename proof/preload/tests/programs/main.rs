@@ -2,7 +2,7 @@
 //! another time.
 
 #[cfg(test)]
-mod bench;
+mod fixture;
 #[cfg(test)]
 #[path = "../../src/layout.rs"]
 mod layout;
@@ -11,7 +11,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use self::bench::Bench;
+use self::fixture::Bench;
 
 #[test]
 fn connections_come_from_the_address_that_the_control_file_names() {

@@ -11,9 +11,9 @@
 use std::collections::HashSet;
 
 use super::Verdict;
-use super::answer::Answered;
 use super::elements::{Fate, Lists, Touch};
 use super::graph::{Edge, Graph, Shape, Why};
+use super::txn_response::Answered;
 use crate::history::{Call, Compare, History, Nanos, Operation, Outcome, keys};
 
 /// The checker's name.

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::answer::Answered;
-use super::truth::Truth;
+use super::event_order::Truth;
+use super::txn_response::Answered;
 use crate::history::{History, Record, Step, keys};
 
 const CHECK: &str = "bank";

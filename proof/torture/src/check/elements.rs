@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::Verdict;
-use super::answer::Answered;
 use super::append::CHECK;
 use super::graph::{Graph, Why};
+use super::txn_response::Answered;
 use crate::history::{Call, Compare, History, Operation, Outcome, Step, StepResult, keys};
 
 /// The fate of an append.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::Verdict;
-use super::truth::Truth;
+use super::event_order::Truth;
 use crate::history::{History, Holding, Nanos, WatchNote, keys};
 
 const CHECK: &str = "lock";

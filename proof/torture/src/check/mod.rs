@@ -9,23 +9,23 @@
 //! the bank opens with one transaction that sets all accounts, and keys of the seed's
 //! calls and registers with a lease are left to the checkers that can judge them.
 
-mod answer;
 mod append;
+mod attribute_writes;
 mod bank;
 mod elements;
-mod finals;
-mod floors;
+mod event_order;
+mod final_state;
 mod graph;
+mod linearizability;
 mod lock;
+mod realtime_bounds;
 mod register;
 mod restores;
 mod revision;
-mod settle;
 mod shrink;
-mod truth;
+mod txn_response;
 mod verdict;
 mod watch;
-mod wgl;
 
 #[cfg(test)]
 mod tests;
@@ -33,13 +33,13 @@ mod tests;
 pub use verdict::{Problem, Verdict};
 
 use crate::history::History;
-use truth::Truth;
+use event_order::Truth;
 
 /// Judges what nodes hold by the acknowledged writes alone: where a cluster was made anew of what was left,
 /// watchers did not see the end.
 pub fn check_holdings(history: &History) -> Verdict {
     let mut verdict = Verdict::default();
-    finals::check(history, &mut verdict);
+    final_state::check(history, &mut verdict);
     verdict
 }
 
@@ -55,7 +55,7 @@ pub fn check(history: &History) -> Verdict {
     bank::check(history, &truth, &mut verdict);
     lock::check(history, &truth, &mut verdict);
     watch::check(history, &truth, &mut verdict);
-    finals::check(history, &mut verdict);
+    final_state::check(history, &mut verdict);
     restores::check(history, &truth, &mut verdict);
     verdict
 }

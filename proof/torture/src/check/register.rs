@@ -1,4 +1,4 @@
-//! Registers as [`wgl`](super::wgl) sees them: what each operation says of one key.
+//! Registers as [`wgl`](super::linearizability) sees them: what each operation says of one key.
 //!
 //! A transaction over several keys says the truth of each of its keys by itself. Facts
 //! that need revisions are left out: that never makes a sound history unsound. A compare
@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::Verdict;
-use super::answer::Answered;
+use super::linearizability::{ABSENT, Item, Linearization, MAX_STATES, NEVER, State, search};
 use super::shrink;
-use super::wgl::{ABSENT, Item, Linearization, MAX_STATES, NEVER, State, search};
+use super::txn_response::Answered;
 use crate::history::{Call, Compare, History, Operation, Outcome, Record, Step, StepResult, keys};
 
 const CHECK: &str = "wgl";

@@ -5,8 +5,8 @@
 //! later: where later changes had to be taken back, it was gone already.
 
 use super::Verdict;
-use super::answer::Answered;
-use super::truth::Truth;
+use super::event_order::Truth;
+use super::txn_response::Answered;
 use crate::history::{History, Moment, Nanos, Record, RestoredState};
 
 const CHECK: &str = "restores";

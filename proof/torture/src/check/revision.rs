@@ -8,10 +8,10 @@
 //! before they ended.
 
 use super::Verdict;
-use super::answer::{Answered, CHECK};
-use super::floors::{Ceilings, Floor, floors};
-use super::settle::Owners;
-use super::truth::{Fact, Truth};
+use super::attribute_writes::Owners;
+use super::event_order::{Fact, Truth};
+use super::realtime_bounds::{Ceilings, Floor, floors};
+use super::txn_response::{Answered, CHECK};
 use crate::history::{Call, History, Operation, Outcome, Record, Step};
 
 /// Judges all operations.

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::wgl::{Item, Linearization, search};
+use super::linearizability::{Item, Linearization, search};
 
 /// States that one search visits.
 const MAX_STATES: usize = 20_000;

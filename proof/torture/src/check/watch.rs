@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvorum_rig::watch::{Breach, Change, Judge};
 
 use super::Verdict;
-use super::truth::{Fact, Truth};
+use super::event_order::{Fact, Truth};
 use crate::history::{Event, History, WatchLog, WatchNote};
 
 const CHECK: &str = "watch";

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::system::{self, Journal};
+use super::syscalls::{self, Journal};
 
 /// How the file systems are mounted: the journal is written late, so that much is lost
 /// when nothing asked for it.
@@ -67,7 +67,7 @@ impl Disk {
     pub fn power_off(&self, journal: Journal) -> Result<()> {
         let what = || format!("shutting down {}", self.folder.display());
         let folder = File::open(&self.folder).with_context(what)?;
-        system::blocking(|| system::shut_down_file_system(&folder, journal)).with_context(what)
+        syscalls::blocking(|| syscalls::shut_down_file_system(&folder, journal)).with_context(what)
     }
 
     /// Brings it back after a loss of power.
@@ -184,7 +184,7 @@ fn unmount(place: &Path) -> Result<()> {
             Err(_) => {}
         }
         tries += 1;
-        system::blocking(|| std::thread::sleep(UNMOUNT_RETRY));
+        syscalls::blocking(|| std::thread::sleep(UNMOUNT_RETRY));
     }
 }
 
@@ -208,7 +208,7 @@ fn run(program: &str, args: &[&str]) -> Result<String> {
 
 /// The same, where exit codes up to `worst` are a success.
 fn run_with(program: &str, args: &[&str], worst: i32) -> Result<String> {
-    let output = system::blocking(|| Command::new(program).args(args).output());
+    let output = syscalls::blocking(|| Command::new(program).args(args).output());
     let output = output.with_context(|| format!("running {program}"))?;
     if output.status.code().is_some_and(|code| code <= worst) {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());

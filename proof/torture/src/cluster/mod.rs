@@ -3,12 +3,12 @@
 //! Nothing here chooses what is done to the cluster, and nothing passes over what a node
 //! did that it must not do: an end that nobody asked for, a panic, a start that fails.
 
+mod bootstrap;
 mod certificates;
 mod control;
 mod disk;
-mod doors;
 mod dump;
-mod form;
+mod endpoints;
 #[path = "../../../preload/src/layout.rs"]
 mod layout;
 mod node;
@@ -16,7 +16,7 @@ mod ports;
 mod replace;
 mod settings;
 mod status;
-mod system;
+mod syscalls;
 #[cfg(test)]
 mod tests;
 
@@ -41,8 +41,8 @@ pub use self::ports::Ports;
 pub(crate) use self::replace::Way;
 pub use self::settings::{IMAGE_BYTES, Settings};
 pub use self::status::Status;
-pub use self::system::Journal;
-pub(crate) use self::system::most_files;
+pub use self::syscalls::Journal;
+pub(crate) use self::syscalls::most_files;
 
 use self::certificates::Certificates;
 use self::node::End;

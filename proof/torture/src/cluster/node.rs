@@ -4,7 +4,7 @@
 //! them lets go. Anything that is not allowed is written down as a problem, never passed
 //! over.
 
-mod end;
+mod exit;
 mod faults;
 
 use std::collections::BTreeMap;
@@ -22,16 +22,16 @@ use kvorum_rig::links::Links;
 use kvorum_rig::proxy::address_of;
 use rustix::process::{Pid, Signal, kill_process};
 
-pub(crate) use self::end::End;
+pub(crate) use self::exit::End;
 pub use self::faults::WhenFull;
 use super::Endpoint;
 use super::control::{ControlFile, DiskFaults};
 use super::disk::Disk;
-use super::doors::Doors;
+use super::endpoints::Doors;
 use super::layout;
 use super::ports::Ports;
 use super::settings::Settings;
-use super::system::{self, Journal};
+use super::syscalls::{self, Journal};
 use crate::history::NodeId;
 
 /// Separates the runs of a node in its log. The number of the run follows.
@@ -374,7 +374,7 @@ impl Node {
             self.unseen = Some(self.judge(status, was_stopping));
             return Ok(());
         }
-        let ended = system::blocking(|| child.kill().and_then(|()| child.wait()));
+        let ended = syscalls::blocking(|| child.kill().and_then(|()| child.wait()));
         ended.map(drop).with_context(|| format!("killing node {}", self.id))?;
         self.note("killed")
     }

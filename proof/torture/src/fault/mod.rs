@@ -4,8 +4,8 @@
 //! of nodes alone, and then carried out step by step. Nothing here judges what clients
 //! were told.
 
-mod act;
-mod draw;
+mod execute;
+mod generate;
 mod nemesis;
 pub mod plan;
 #[cfg(test)]
@@ -14,7 +14,7 @@ mod tests;
 use anyhow::{Result, bail};
 
 use self::Overlap::{Alone, Any, First};
-use self::draw::{Draft, disks, links, load, members, processes};
+use self::generate::{Draft, disks, links, load, members, processes};
 pub use self::nemesis::Nemesis;
 use crate::timeline::Kind;
 

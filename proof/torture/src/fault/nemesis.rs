@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 
-use super::act::Ongoing;
-use super::draw;
+use super::execute::Ongoing;
+use super::generate;
 use super::plan::{Act, Plan};
 use super::{Fault, Overlap};
 use crate::cluster::{Cluster, Settings};
 use crate::timeline::Mishap;
-use crate::workload::demands::{Demand, Scene};
+use crate::workload::probes::{Demand, Scene};
 use crate::workload::{Recorded, Shared};
 
 /// How often it is looked what is due.
@@ -109,7 +109,7 @@ impl Nemesis {
     /// # Errors
     /// When the cluster does not recover, or the fault has left a problem.
     pub async fn inflict(&mut self, cluster: &mut Cluster, fault: Fault, dice: &mut Dice) -> Result<bool> {
-        let plan = draw::plan(fault, cluster.settings.nodes as usize, dice);
+        let plan = generate::plan(fault, cluster.settings.nodes as usize, dice);
         let is_done = is_possible(&plan, &cluster.settings);
         let until = Instant::now() + plan.length() + RECOVERY_LIMIT;
         let round = Round { plans: vec![(Duration::ZERO, plan)], rest: Some(Duration::ZERO) };
@@ -209,7 +209,7 @@ pub(super) fn draw_round(faults: &[Fault], nodes: usize, dice: &mut Dice) -> Rou
     let mut plans = Vec::new();
     let mut after = Duration::ZERO;
     for fault in chosen {
-        let plan = draw::plan(fault, nodes, dice);
+        let plan = generate::plan(fault, nodes, dice);
         let length = plan.length().as_millis() as usize;
         plans.push((after, plan));
         // The next one begins before this one is over.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use kvorum_rig::links::Effect;
 
 use super::Fault;
+use crate::bit_flip::FileKind;
 use crate::cluster::{DiskFaults, Journal, WhenFull};
-use crate::flip::FileKind;
-use crate::workload::demands::Demand;
+use crate::workload::probes::Demand;
 
 /// A place in the plan's order of nodes.
 pub type Rank = usize;

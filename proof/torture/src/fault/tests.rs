@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 
 use super::nemesis::{Round, draw_round};
 use super::plan::{Act, Plan};
-use super::{Fault, Nemesis, draw};
+use super::{Fault, Nemesis, generate};
 use crate::cluster::Cluster;
 
 #[test]
@@ -49,7 +49,7 @@ fn the_same_seed_gives_the_same_plans() {
 }
 
 fn many_plans(fault: Fault, nodes: usize) -> Vec<Plan> {
-    (0..300).map(|seed| draw::plan(fault, nodes, &mut Dice::new(seed))).collect()
+    (0..300).map(|seed| generate::plan(fault, nodes, &mut Dice::new(seed))).collect()
 }
 
 /// The nodes, links, disks and clients that a plan leaves broken when all its steps are done.

@@ -4,9 +4,9 @@
 //! The page needs nothing but itself: no network, no fonts, no files. It is the same for every run but for
 //! the JSON in it, out of which `page.js` draws it. Nothing here judges.
 
-mod figures;
 mod format;
 mod problem;
+mod stats;
 #[cfg(test)]
 mod tests;
 
@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::figures::{Figures, Workload};
-pub use self::figures::{Recovery, Spread, recoveries, spread};
+use self::stats::{Figures, Workload};
+pub use self::stats::{Recovery, Spread, recoveries, spread};
 use crate::history::{History, Nanos};
 use crate::timeline::Mishap;
 

@@ -13,14 +13,14 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use kvorum_etcd_proto::etcdserverpb as pb;
 use kvorum_rig::dial::Dialer;
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use pb::kv_client::KvClient;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::Network;
 use super::session::{Phase, Session, Shared};
 use super::watch::{Placement, until_end};
-use super::{Endpoint, Recorded, over_grpc, strange_answers};
+use super::{Endpoint, Recorded, grpc_client, strange_answers};
 use crate::check::{Problem, Verdict, check};
 use crate::history::{Call, NodeState, Operation, Outcome, Step, WatchLog, WatchOptions};
 use crate::record::Clock;
@@ -188,12 +188,12 @@ async fn read_states(nodes: &[Endpoint]) -> Result<Vec<NodeState>> {
 }
 
 async fn read_state(node: &Endpoint) -> Result<NodeState> {
-    let mut kv = KvClient::new(over_grpc::channel(&node.grpc, &Dialer::default())?);
-    let (key, range_end) = over_grpc::range_of("");
+    let mut kv = KvClient::new(grpc_client::channel(&node.grpc, &Dialer::default())?);
+    let (key, range_end) = grpc_client::range_of("");
     let request = kv.range(pb::RangeRequest { key, range_end, ..Default::default() });
     let response = timeout(TIMEOUT, request).await??.into_inner();
     let records =
-        response.kvs.iter().map(|kv| String::from_utf8(kv.key.to_vec()).ok().zip(over_grpc::record(kv)));
+        response.kvs.iter().map(|kv| String::from_utf8(kv.key.to_vec()).ok().zip(grpc_client::record(kv)));
     let records = records.collect::<Option<_>>().context("a key or value is not UTF-8")?;
     let revision = response.header.context("the response has no header")?.revision;
     Ok(NodeState { node: node.node, revision, records, ..NodeState::default() })

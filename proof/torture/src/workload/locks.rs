@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Recorded;
 use super::session::Session;
-use super::wire::{Granted, Renewal, Wire};
+use super::transport::{Granted, Renewal, Wire};
 use crate::history::{Call, Compare, Holding, Outcome, Step, StepResult, keys};
 
 /// Different locks; few, so that they are contended.

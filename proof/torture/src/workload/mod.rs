@@ -4,23 +4,23 @@
 //! answers to a client are judged strictly. Nothing here but [`demands`] knows what is being
 //! done to the cluster meanwhile, or decides whether an answer was right.
 
-mod crew;
-pub mod demands;
+mod cold_data;
 pub mod external;
-mod judge;
+mod grpc_client;
+mod http_client;
+mod key_rotation;
 mod locks;
 mod network;
-mod over_grpc;
-mod over_http;
+mod outcome;
+mod permissions;
+pub mod probes;
 mod registers;
-mod rights;
 mod session;
-mod slots;
-mod stock;
+mod tasks;
+mod transport;
 mod txns;
 mod users;
 mod watch;
-mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,18 +28,18 @@ use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
 use kvorum_rig::dial::Dialer;
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use tokio::task::JoinHandle;
 
-pub use self::crew::Crew;
+pub use self::cold_data::stock;
+pub(crate) use self::grpc_client::range_of;
+pub(crate) use self::http_client::record_of;
 use self::network::Network;
-pub(crate) use self::over_grpc::range_of;
-pub(crate) use self::over_http::record_of;
-pub use self::rights::{Change, Changed, Host, entertain, wrongly_refused};
+pub use self::permissions::{Change, Changed, Host, entertain, wrongly_refused};
 pub use self::session::{Phase, Shared};
-pub use self::stock::stock;
+pub use self::tasks::Crew;
+pub use self::transport::{Granted, Renewal, Wire};
 pub use self::users::User;
-pub use self::wire::{Granted, Renewal, Wire};
 pub use crate::cluster::Endpoint;
 use crate::history::{History, Holding, NodeState, Operation, WatchLog, WatchNote, Way};
 use crate::record::Clock;
@@ -264,7 +264,7 @@ fn strange_answers(recorded: &Recorded) -> Vec<String> {
         notes.filter_map(|note| if let WatchNote::Lost { reason, .. } = note { Some(reason) } else { None });
     // Malformed requests are none of what clients send, so being told of one is strange, too.
     let is_strange = |reason: &&String| {
-        [judge::MALFORMED, "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))
+        [outcome::MALFORMED, "400 ", "InvalidArgument "].iter().any(|word| reason.starts_with(word))
     };
     let mut counts = BTreeMap::<&String, u64>::new();
     for reason in answers.chain(notes).filter(is_strange) {

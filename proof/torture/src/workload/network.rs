@@ -9,8 +9,8 @@ use hyper::Method;
 use kvorum_etcd_proto::v3lockpb::lock_client::LockClient;
 use kvorum_etcd_proto::v3lockpb::{LockRequest, UnlockRequest};
 use kvorum_etcd_proto::{authpb, etcdserverpb as pb};
-use kvorum_rig::dice::Dice;
 use kvorum_rig::http::{self, Link, Question, Trouble};
+use kvorum_rig::rng::Dice;
 use pb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
 use serde_json::{Value, json};
@@ -19,14 +19,14 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-use super::over_grpc::{Calls, Form};
-use super::over_http::{self, Freshness, Route};
-use super::rights::{Change, Changed, Host};
+use super::grpc_client::{Calls, Form};
+use super::http_client::{self, Freshness, Route};
+use super::permissions::{Change, Changed, Host};
 use super::session::{Session, Shared};
+use super::transport::{Granted, Renewal, Wire};
 use super::users::{Badge, User};
 use super::watch::{self, Wish};
-use super::wire::{Granted, Renewal, Wire};
-use super::{Endpoint, judge, over_grpc};
+use super::{Endpoint, grpc_client, outcome};
 use crate::history::{Call, Outcome, Way};
 
 /// See [`Network::repeats`].
@@ -78,7 +78,7 @@ impl Network {
     async fn over_http(&mut self, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome {
         let freshness = if dice.chance(25) { Freshness::Leased } else { Freshness::Confirmed };
         let plain = dice.chance(65);
-        let (route, mut question) = over_http::question(call, plain, freshness);
+        let (route, mut question) = http_client::question(call, plain, freshness);
         let is_repeated = !call.only_reads() && dice.chance(self.repeats);
         if is_repeated {
             let token = format!("{:016x}-{}", dice.next(), self.shared.new_value());
@@ -102,16 +102,16 @@ impl Network {
 
     async fn attempt(&mut self, to: &Endpoint, call: &Call, route: Route, question: &Question) -> Outcome {
         match self.ask(to, question.clone()).await {
-            Ok(answer) => over_http::outcome(call, route, &answer),
-            Err(trouble) => judge::trouble(&trouble),
+            Ok(answer) => http_client::outcome(call, route, &answer),
+            Err(trouble) => outcome::trouble(&trouble),
         }
     }
 
     async fn over_grpc(&mut self, endpoint: &Endpoint, call: &Call, dice: &mut Dice) -> Outcome {
         let form = Form::draw(dice);
         match self.channel(endpoint) {
-            Ok(channel) => over_grpc::call(channel, call, form, self.shared.limit).await,
-            Err(error) => judge::trouble(&Trouble::NotSent(error.to_string())),
+            Ok(channel) => grpc_client::call(channel, call, form, self.shared.limit).await,
+            Err(error) => outcome::trouble(&Trouble::NotSent(error.to_string())),
         }
     }
 
@@ -154,7 +154,7 @@ impl Network {
     fn channel(&mut self, endpoint: &Endpoint) -> Result<Calls, tonic::transport::Error> {
         let channel = match self.channels.entry(endpoint.grpc.clone()) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(over_grpc::channel(&endpoint.grpc, &self.shared.dialer)?),
+            Entry::Vacant(new) => new.insert(grpc_client::channel(&endpoint.grpc, &self.shared.dialer)?),
         };
         Ok(InterceptedService::new(channel.clone(), Badge::of(self.authorization().as_deref())))
     }
@@ -275,7 +275,7 @@ impl Host for Network {
             // An attempt before this one was carried out.
             Ok(Err(status)) if SO_ALREADY.contains(&status.message()) => Changed::Yes,
             Ok(Err(status)) => {
-                let outcome = judge::status(&CHANGE, &status);
+                let outcome = outcome::status(&CHANGE, &status);
                 self.notice(&outcome);
                 if matches!(outcome, Outcome::Failed { .. }) { Changed::No } else { Changed::Unknown }
             }
@@ -301,13 +301,13 @@ async fn ask_for(mut auth: AuthClient<Calls>, change: Change) -> Result<(), Stat
         Change::AddRole(name) => auth.role_add(pb::AuthRoleAddRequest { name }).await.map(drop),
         Change::DeleteRole(role) => auth.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop),
         Change::GrantKeys(name, prefix) => {
-            let (key, range_end) = over_grpc::range_of(&prefix);
+            let (key, range_end) = grpc_client::range_of(&prefix);
             let perm_type = authpb::permission::Type::Readwrite.into();
             let perm = Some(authpb::Permission { perm_type, key, range_end });
             auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }).await.map(drop)
         }
         Change::RevokeKeys(role, prefix) => {
-            let (key, range_end) = over_grpc::range_of(&prefix);
+            let (key, range_end) = grpc_client::range_of(&prefix);
             let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
             auth.role_revoke_permission(request).await.map(drop)
         }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use super::key_rotation::Slots;
 use super::session::Session;
-use super::slots::Slots;
-use super::wire::Wire;
+use super::transport::Wire;
 use crate::history::{Call, Compare, Outcome, Record, Step, StepResult, keys};
 
 /// Calls to a key.

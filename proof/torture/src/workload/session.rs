@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvorum_rig::dial::Dialer;
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::external::Exemptions;
-use super::rights::{Change, Changed, Host};
+use super::permissions::{Change, Changed, Host};
+use super::transport::{Granted, Renewal, Wire};
 use super::users::User;
-use super::wire::{Granted, Renewal, Wire};
-use super::{Endpoint, judge};
+use super::{Endpoint, outcome};
 use crate::history::{Call, Nanos, NodeId, Operation, Outcome};
 use crate::record::Clock;
 
@@ -188,7 +188,7 @@ impl<W: Wire> Session<W> {
             Outcome::SeedWritten | Outcome::SeedFound { .. } => {}
             // A client that is refused in no time must not fill the history with refusals.
             Outcome::Failed { reason } => {
-                if reason.starts_with(judge::NOT_SENT) {
+                if reason.starts_with(outcome::NOT_SENT) {
                     self.avoid(node);
                 }
                 self.shared.rest(&mut self.dice).await;

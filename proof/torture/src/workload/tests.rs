@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 
 use super::session::Session;
 use super::*;

@@ -5,9 +5,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::key_rotation::Slots;
 use super::session::Session;
-use super::slots::Slots;
-use super::wire::Wire;
+use super::transport::Wire;
 use crate::history::{Call, Compare, Outcome, Record, Step, StepResult, keys};
 
 /// Lists at a time.

@@ -1,7 +1,7 @@
 //! Wishes of clients, as the hub is asked for them.
 
 use super::*;
-use crate::access::AccessRefusal;
+use crate::auth::AccessRefusal;
 use crate::error::Error;
 
 fn request(key: &'static str, end: &'static str) -> pb::WatchCreateRequest {

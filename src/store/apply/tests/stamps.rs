@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::access::AccessChange;
+use crate::auth::AccessChange;
 use crate::command::QuotaChange;
 
 const STALE: OutcomeResult = OutcomeResult::Rejected(Rejection::StaleStamp);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_archive::{Segment, SegmentHeader};
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use serde_json::{Value, json};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! The steps of a replacement, by the members that a scripted node tells of.
 
-use kvorum_scripted::{Scripted, Step};
+use kvorum_mock_server::{Scripted, Step};
 use serde_json::{Value, json};
 
 use crate::failure::Exit;

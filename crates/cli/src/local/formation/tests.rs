@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use kvorum_scripted::{Request, Scripted, Step as Reply};
+use kvorum_mock_server::{Request, Scripted, Step as Reply};
 use serde_json::{Value, json};
 
 use super::*;

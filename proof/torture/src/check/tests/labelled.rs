@@ -7,11 +7,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use todc_utils::linearizability::{WGLChecker, history as theirs};
 use todc_utils::specifications::etcd::{EtcdOperation, EtcdSpecification, EtcdStatus};
 
-use super::super::wgl::{ABSENT, Item, Linearization, MAX_STATES, State, search};
+use super::super::linearizability::{ABSENT, Item, Linearization, MAX_STATES, State, search};
 
 /// A call of a client to one register of small numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Histories that are true, and the same with a lie of each kind.
 
+mod anomalies;
 mod appends;
 mod labelled;
-mod lies;
 mod model;
 mod mutations;
 mod mutators;

@@ -1,6 +1,6 @@
 //! Random true histories with one random lie: none may pass.
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use proptest::prelude::*;
 
 use super::check;

@@ -1,9 +1,9 @@
 //! Ways to lie in a true history, each at a random place; nothing if there is no place for
 //! it. The history that they leave behind can't be true.
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 
-use super::super::answer::Answered;
+use super::super::txn_response::Answered;
 use crate::history::{
     Call, Compare, Event, History, Operation, Outcome, Record, Step, StepResult, WatchNote,
 };

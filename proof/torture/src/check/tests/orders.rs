@@ -1,8 +1,8 @@
 //! Registers that have an order, and registers that have none; and the smallest parts of
 //! what contradicts itself.
 
+use super::super::linearizability::{Linearization, MAX_STATES, search};
 use super::super::register::items_of;
-use super::super::wgl::{Linearization, MAX_STATES, search};
 use super::super::{Verdict, register};
 use super::model::{
     Scene, delete, failed, get, mod_revision, put, put_leased, seed_read, seed_write, steps, txn, unknown,

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use proptest::prelude::*;
 
 use super::model::{

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use kvorum_rig::dice::Dice;
+use kvorum_rig::rng::Dice;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 pub(super) use self::stream::Wish;

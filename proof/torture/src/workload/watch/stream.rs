@@ -24,7 +24,7 @@ use crate::history::{Event, WatchOptions, Way};
 use crate::workload::Endpoint;
 use crate::workload::external::Exemptions;
 use crate::workload::users::{Badge, User};
-use crate::workload::{judge, over_grpc, over_http};
+use crate::workload::{grpc_client, http_client, outcome};
 
 /// The largest message over gRPC: what was missed while a node was away may come at once.
 const LARGEST: usize = 256 << 20;
@@ -150,11 +150,11 @@ fn error(status: u16, body: &Value) -> Told {
 
 async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<Stream, Told> {
     let ended = |reason: String| Told::Ended(reason);
-    let channel = over_grpc::channel(&endpoint.grpc, &wish.dialer);
+    let channel = grpc_client::channel(&endpoint.grpc, &wish.dialer);
     let channel = channel.map_err(|error| ended(error.to_string()))?;
     let (key, range_end) = match &wish.options.range_end {
         Some(end) => (wish.prefix.clone().into(), end.clone().into()),
-        None => over_grpc::range_of(&wish.prefix),
+        None => grpc_client::range_of(&wish.prefix),
     };
     let create = pb::WatchCreateRequest {
         key,
@@ -176,7 +176,7 @@ async fn open_grpc(endpoint: &Endpoint, wish: &Wish, limit: Duration) -> Result<
     }
     let opened = timeout(limit, client.watch(request)).await;
     let opened = opened.map_err(|_| ended(format!("no answer within {limit:?}")))?;
-    let told = opened.map_err(|status| ended(judge::words(&status)))?;
+    let told = opened.map_err(|status| ended(outcome::words(&status)))?;
     let decoder = Decoder { exemptions: wish.exemptions, fragments: Vec::new() };
     Ok(Stream::Grpc { told: Box::new(told.into_inner()), asked, id: 0, decoder })
 }
@@ -199,7 +199,7 @@ impl Stream {
                             told
                         }
                         Ok(None) => Told::Ended("the stream ended".to_owned()),
-                        Err(status) => Told::Ended(judge::words(&status)),
+                        Err(status) => Told::Ended(outcome::words(&status)),
                     };
                 }
                 Self::Http { body, parser, ready } => {
@@ -257,7 +257,7 @@ fn of_grpc(message: &pb::WatchResponse) -> Told {
     }
     let events: Option<Vec<_>> = message.events.iter().map(event_of_grpc).collect();
     events.map_or_else(
-        || Told::Ended(format!("{}event over gRPC", judge::MALFORMED)),
+        || Told::Ended(format!("{}event over gRPC", outcome::MALFORMED)),
         |events| Told::Events(revision, events),
     )
 }
@@ -265,12 +265,12 @@ fn of_grpc(message: &pb::WatchResponse) -> Told {
 fn event_of_grpc(event: &mvccpb::Event) -> Option<Event> {
     let found = event.kv.as_ref()?;
     let record = match event.r#type() {
-        mvccpb::event::EventType::Put => Some(over_grpc::record(found)?),
+        mvccpb::event::EventType::Put => Some(grpc_client::record(found)?),
         mvccpb::event::EventType::Delete => None,
     };
     let key = String::from_utf8(found.key.to_vec()).ok()?;
     let previous = match &event.prev_kv {
-        Some(previous) => Some(Box::new(over_grpc::record(previous)?)),
+        Some(previous) => Some(Box::new(grpc_client::record(previous)?)),
         None => None,
     };
     Some(Event { key, mod_revision: found.mod_revision, record, previous })
@@ -288,7 +288,7 @@ fn of_http(message: &Message) -> Told {
         ("error", None) => Some(error(200, &data)),
         _ => None,
     };
-    told.unwrap_or_else(|| Told::Ended(format!("{}message {message:?}", judge::MALFORMED)))
+    told.unwrap_or_else(|| Told::Ended(format!("{}message {message:?}", outcome::MALFORMED)))
 }
 
 /// The events of one revision.
@@ -297,7 +297,7 @@ fn changes(data: &Value, revision: i64) -> Option<Vec<Event>> {
         let key = event.get("key")?.as_str()?.to_owned();
         let mod_revision = event.get("mod_revision")?.as_i64()?;
         let record = match event.get("type")?.as_str()? {
-            "put" => Some(over_http::record_of(event)?),
+            "put" => Some(http_client::record_of(event)?),
             "delete" => None,
             _ => return None,
         };
@@ -310,7 +310,7 @@ fn changes(data: &Value, revision: i64) -> Option<Vec<Event>> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use kvorum_scripted::{Scripted, Step};
+    use kvorum_mock_server::{Scripted, Step};
     use serde_json::json;
 
     use super::*;
@@ -351,7 +351,7 @@ mod tests {
         );
         assert_eq!((events[1].key.as_str(), events[1].mod_revision, &events[1].record), ("reg/b", 9, &None));
         assert_eq!(stream.next().await, Told::Progress(12));
-        assert!(matches!(stream.next().await, Told::Ended(reason) if reason.starts_with(judge::MALFORMED)));
+        assert!(matches!(stream.next().await, Told::Ended(reason) if reason.starts_with(outcome::MALFORMED)));
         assert_eq!(stream.next().await, Told::Compacted(40));
         assert!(matches!(stream.next().await, Told::Ended(_)));
         let request = &server.requests()[0];
@@ -388,8 +388,8 @@ mod tests {
         let event = Event { key: "k".to_owned(), mod_revision: 7, record: None, previous: None };
         let events = pb::WatchResponse { events: vec![delete], ..Default::default() };
         assert_eq!(of(events), Told::Events(7, vec![event]));
-        assert_eq!(over_grpc::range_of("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
-        assert_eq!(over_grpc::range_of(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
+        assert_eq!(grpc_client::range_of("reg/"), (Bytes::from_static(b"reg/"), Bytes::from_static(b"reg0")));
+        assert_eq!(grpc_client::range_of(""), (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")));
     }
 
     /// Decodes a response with one deletion; returns the resume point and the number of events.

@@ -1,0 +1,328 @@
+//! The plan of an undo: every change with its old value, on disk before the first write.
+//!
+//! The writes read only the plan, so a compaction cannot stop them. The plan is removed after the last
+//! write. If the process fails or is killed before that, the same command finds the plan and resumes.
+//!
+//! The file has a header ([`MAGIC`], [`Plan::revision`], the [`Rank`] of the last change that
+//! was written) and then one record for each change: its order, the length of its body, and the body, which
+//! is the JSON array `[present item without value, past item]`. Numbers are 8 bytes, big-endian.
+
+use std::collections::BinaryHeap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use kvorum_client::Item;
+use rustix::process::geteuid;
+
+use super::compare::Difference;
+use super::write::Load;
+use crate::atomic_file::{Unfinished, private, remove_abandoned, suffixed, sync_name};
+use crate::failure::Failure;
+use crate::output::{Environment, item_json};
+
+const MAGIC: [u8; 8] = *b"kvundo1\n";
+const PROGRESS_OFFSET: u64 = 8;
+const HEADER_BYTES: u64 = 32;
+const RECORD_HEADER_BYTES: u64 = 16;
+/// Changes that one pass over the file sorts, at 16 bytes of memory each.
+const SORT_WINDOW: usize = if cfg!(test) { 2 } else { 1 << 19 };
+
+/// The position of a change in the order of writing: the original create revision of a leased key, or zero
+/// for any other key, and then the offset of its record.
+pub(super) type Rank = (u64, u64);
+
+trait Storage: Read + Write + Seek {}
+
+impl<T: Read + Write + Seek> Storage for T {}
+
+/// Returns the directories for plans, the preferred one first.
+fn directories(environment: &Environment) -> impl Iterator<Item = PathBuf> {
+    let state = environment.state_home.as_ref().map(|home| home.join("kvorum/undo"));
+    let temp = environment.temp_dir.as_ref().map(|temp| temp.join(format!("kvorum-{}", geteuid().as_raw())));
+    state.into_iter().chain(temp)
+}
+
+/// Checks that no other user can have put a plan into `directory`.
+fn is_private(directory: &Path) -> bool {
+    let metadata = fs::symlink_metadata(directory);
+    metadata.is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw() && it.mode() & 0o022 == 0)
+}
+
+/// Creates a file that is removed unless it is renamed.
+fn create_beside(path: &Path) -> io::Result<Unfinished> {
+    let path = suffixed(path, &format!("{}.new", std::process::id()));
+    let file = private().read(true).truncate(true).open(&path)?;
+    // Keeps other processes from removing it as abandoned. Not every file system has locks.
+    let _ = file.try_lock();
+    Ok(Unfinished::new(path, file))
+}
+
+/// A plan that is being previewed. It has no name yet, so Ctrl-C at the prompt leaves no values on disk.
+pub(super) struct Draft {
+    out: BufWriter<Box<dyn Storage>>,
+    /// Where the plan will be saved; `None` if no directory is writable, and the draft is in memory.
+    path: Option<PathBuf>,
+    load: Load,
+}
+
+impl Draft {
+    /// Starts the plan `name`, for changes that were computed at `revision`.
+    pub(super) fn new(environment: &Environment, name: &str, revision: i64) -> Result<Self, Failure> {
+        let create = |directory: PathBuf| {
+            DirBuilder::new().recursive(true).mode(0o700).create(&directory).ok()?;
+            is_private(&directory).then_some(())?;
+            remove_abandoned(&directory, |name| Path::new(name).extension().is_some_and(|it| it == "new"));
+            let path = directory.join(name);
+            let file = create_beside(&path).and_then(|unnamed| unnamed.file.try_clone()).ok()?;
+            Some((file, path))
+        };
+        let (storage, path): (Box<dyn Storage>, _) = match directories(environment).find_map(create) {
+            Some((file, path)) => (Box::new(file), Some(path)),
+            None => (Box::new(Cursor::new(Vec::new())), None),
+        };
+        let mut draft = Self { out: BufWriter::new(storage), path, load: Load::default() };
+        draft.append(&[MAGIC, revision.to_be_bytes(), [0; 8], [0; 8]].concat())?;
+        Ok(draft)
+    }
+
+    /// Returns whether the changes take more than one transaction.
+    pub(super) fn has_parts(&self) -> bool {
+        self.load.exceeds_transaction()
+    }
+
+    /// Adds a change.
+    ///
+    /// # Errors
+    /// When the disk fails, or when a draft in memory outgrows one transaction, which is atomic without a
+    /// saved plan.
+    pub(super) fn add(&mut self, difference: &Difference) -> Result<(), Failure> {
+        self.load.add(difference);
+        if self.path.is_none() && self.has_parts() {
+            let message = "this undo takes several transactions, and no directory is writable for its plan";
+            return Err(Failure::failed("output", message).after("nothing was changed").hint(DIRECTORY_HINT));
+        }
+        let from = difference.from.clone().map(|item| item_json(&Item { value: None, ..item }));
+        let body = serde_json::to_vec(&(from, difference.to.as_ref().map(item_json)));
+        let body = body.map_err(|error| unwritable(self.path.as_deref(), &error.into()))?;
+        let order = difference.queue_position().map_or(0, |revision| revision.unsigned_abs().max(1));
+        self.append(&[order.to_be_bytes(), (body.len() as u64).to_be_bytes()].concat())?;
+        self.append(&body)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        self.out.write_all(bytes).map_err(|error| unwritable(self.path.as_deref(), &error))
+    }
+
+    /// Makes the plan durable under its name, in place of an earlier one.
+    pub(super) fn save(self) -> Result<Plan, Failure> {
+        let Self { out, path, .. } = self;
+        let save = || {
+            let mut storage = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+            if let Some(path) = &path {
+                let mut named = create_beside(path)?;
+                storage.rewind()?;
+                io::copy(&mut storage, &mut named.file)?;
+                named.file.sync_all()?;
+                storage = Box::new(named.file.try_clone()?);
+                named.rename(path)?;
+                sync_name(path)?;
+            }
+            Plan::read(storage, path.clone())
+        };
+        save().map_err(|error| unwritable(path.as_deref(), &error))
+    }
+}
+
+const DIRECTORY_HINT: &str = "set XDG_STATE_HOME to a writable directory with space for the old values";
+
+fn unwritable(path: Option<&Path>, error: &io::Error) -> Failure {
+    Failure::cannot_write(path.unwrap_or(Path::new("the plan")), error).hint(DIRECTORY_HINT)
+}
+
+fn unreadable(path: Option<&Path>, error: &io::Error) -> Failure {
+    Failure::cannot_read(path.unwrap_or(Path::new("the plan")), error)
+        .hint("remove the file to compute the undo again from the cluster's history")
+}
+
+/// A confirmed plan, which yields its remaining changes in the order of writing.
+pub(super) struct Plan {
+    input: BufReader<Box<dyn Storage>>,
+    /// The offset at which `input` reads next.
+    offset: u64,
+    length: u64,
+    /// The file; `None` if the plan is in memory.
+    pub(super) path: Option<PathBuf>,
+    /// The revision up to which the changes take the deletions of other clients into account.
+    pub(super) revision: i64,
+    /// The last change that was yielded.
+    last: Rank,
+    /// The next changes, in reverse order.
+    window: Vec<Rank>,
+}
+
+impl Plan {
+    /// Opens the plan `name` that an unfinished undo has left, if there is one.
+    pub(super) fn find(environment: &Environment, name: &str) -> Result<Option<Self>, Failure> {
+        let mut paths = directories(environment).filter(|it| is_private(it)).map(|it| it.join(name));
+        let Some(path) = paths.find(|path| path.exists()) else { return Ok(None) };
+        let plan = File::open(&path).and_then(|file| Self::read(Box::new(file), Some(path.clone())));
+        plan.map(Some).map_err(|error| unreadable(Some(&path), &error))
+    }
+
+    fn read(mut storage: Box<dyn Storage>, path: Option<PathBuf>) -> io::Result<Self> {
+        let length = storage.seek(SeekFrom::End(0))?;
+        storage.rewind()?;
+        let mut input = BufReader::new(storage);
+        if word(&mut input)? != MAGIC {
+            return Err(io::Error::other("not an undo plan of this release"));
+        }
+        let revision = i64::from_be_bytes(word(&mut input)?);
+        let last = pair(&mut input)?;
+        Ok(Self { input, offset: HEADER_BYTES, length, path, revision, last, window: Vec::new() })
+    }
+
+    /// Returns the next change and its rank; `None` at the end. The present item has no value.
+    pub(super) fn next(&mut self) -> Result<Option<(Rank, Difference)>, Failure> {
+        self.read_next().map_err(|error| unreadable(self.path.as_deref(), &error))
+    }
+
+    fn read_next(&mut self) -> io::Result<Option<(Rank, Difference)>> {
+        if self.window.is_empty() {
+            self.sort_window()?;
+        }
+        let Some(rank) = self.window.pop() else { return Ok(None) };
+        let (_, length) = self.record_header(rank.1)?;
+        let mut body = Vec::new();
+        self.offset += self.input.by_ref().take(length).read_to_end(&mut body)? as u64;
+        let (from, to): (Option<Item>, Option<Item>) = serde_json::from_slice(&body)?;
+        let key = from.as_ref().or(to.as_ref()).map(|item| item.key.clone());
+        let key = key.ok_or_else(|| io::Error::other("a record has no key"))?;
+        self.last = rank;
+        Ok(Some((rank, Difference { key, from, to })))
+    }
+
+    /// Finds the lowest ranks after the last one, in one pass and in bounded memory.
+    fn sort_window(&mut self) -> io::Result<()> {
+        let mut lowest = BinaryHeap::new();
+        let mut offset = HEADER_BYTES;
+        while offset < self.length {
+            let (order, length) = self.record_header(offset)?;
+            if (order, offset) > self.last {
+                lowest.push((order, offset));
+            }
+            if lowest.len() > SORT_WINDOW {
+                lowest.pop();
+            }
+            offset = self.offset.saturating_add(length);
+        }
+        self.window = lowest.into_sorted_vec();
+        self.window.reverse();
+        Ok(())
+    }
+
+    /// Reads the order and the length of the record at `offset`.
+    fn record_header(&mut self, offset: u64) -> io::Result<(u64, u64)> {
+        self.input.seek_relative(offset.cast_signed() - self.offset.cast_signed())?;
+        self.offset = offset + RECORD_HEADER_BYTES;
+        pair(&mut self.input)
+    }
+
+    /// Records that all changes up to a rank are written, so that a resumed undo does not restore a key
+    /// that a client has deleted again. Not synced: without the record, the keys are still compared.
+    /// `checked` is the plan's new revision, if it has one.
+    pub(super) fn record_progress(
+        &mut self,
+        (order, offset): Rank,
+        checked: Option<i64>,
+    ) -> Result<(), Failure> {
+        self.revision = checked.unwrap_or(self.revision);
+        let progress = [self.revision.to_be_bytes(), order.to_be_bytes(), offset.to_be_bytes()].concat();
+        let mut record = || {
+            self.input.seek(SeekFrom::Start(PROGRESS_OFFSET))?;
+            self.offset = HEADER_BYTES;
+            self.input.get_mut().write_all(&progress)
+        };
+        record().map_err(|error| unwritable(self.path.as_deref(), &error))
+    }
+
+    /// Removes the file of a plan that is finished or replaced.
+    pub(super) fn remove(self) -> Result<(), Failure> {
+        let Some(path) = self.path else { return Ok(()) };
+        match fs::remove_file(&path) {
+            // A concurrent run of the same command may have finished first.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::cannot_write(&path, error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+}
+
+fn word(input: &mut impl Read) -> io::Result<[u8; 8]> {
+    let mut word = [0; 8];
+    input.read_exact(&mut word)?;
+    Ok(word)
+}
+
+fn pair(input: &mut impl Read) -> io::Result<(u64, u64)> {
+    Ok((u64::from_be_bytes(word(input)?), u64::from_be_bytes(word(input)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    fn deleted(key: &'static str, create_revision: i64, lease: Option<i64>) -> Difference {
+        let value = Some(vec![0xff, 0].into());
+        let item = Item { key: key.into(), value, create_revision, mod_revision: 20, version: 1, lease };
+        Difference { key: key.into(), from: None, to: Some(item) }
+    }
+
+    fn rest(plan: &mut Plan) -> Vec<Difference> {
+        std::iter::from_fn(|| plan.next().unwrap()).map(|(_, difference)| difference).collect()
+    }
+
+    #[test]
+    fn plan_yields_leased_keys_last_by_create_revision_and_resumes_after_its_progress() {
+        let home = tempfile::tempdir().unwrap();
+        let environment = Environment { state_home: Some(home.path().into()), ..Environment::default() };
+        let [leased_9, plain_8, leased_3, plain_2, leased_5] =
+            [("a", 9, Some(1)), ("b", 8, None), ("c", 3, Some(2)), ("d", 2, None), ("e", 5, Some(3))]
+                .map(|(key, created, lease)| deleted(key, created, lease));
+        let mut draft = Draft::new(&environment, "p", 21).unwrap();
+        for difference in [&leased_9, &plain_8, &leased_3, &plain_2, &leased_5] {
+            draft.add(difference).unwrap();
+        }
+        assert_eq!(fs::read_dir(home.path().join("kvorum/undo")).unwrap().count(), 0);
+        let mut plan = draft.save().unwrap();
+        let (rank, first) = plan.next().unwrap().unwrap();
+        plan.record_progress(rank, Some(22)).unwrap();
+        let expected = [plain_2, leased_3, leased_5, leased_9];
+        assert_eq!((first, rest(&mut plan)), (plain_8, expected.to_vec()));
+
+        let mut found = Plan::find(&environment, "p").unwrap().unwrap();
+        assert_eq!((found.revision, rest(&mut found)), (22, expected.to_vec()));
+        found.remove().unwrap();
+        assert!(Plan::find(&environment, "p").unwrap().is_none());
+    }
+
+    #[test]
+    fn plan_in_a_directory_that_others_can_write_is_ignored() {
+        let temp = tempfile::tempdir().unwrap();
+        let environment = Environment { temp_dir: Some(temp.path().into()), ..Environment::default() };
+        let path = Draft::new(&environment, "p", 1).unwrap().save().unwrap().path.unwrap();
+        assert!(Plan::find(&environment, "p").unwrap().is_some());
+        fs::set_permissions(path.parent().unwrap(), fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(Plan::find(&environment, "p").unwrap().is_none());
+    }
+
+    #[test]
+    fn draft_without_a_directory_takes_only_one_transaction() {
+        let mut draft = Draft::new(&Environment::default(), "p", 1).unwrap();
+        draft.add(&deleted("a", 2, None)).unwrap();
+        draft.add(&deleted("b", 3, None)).unwrap();
+        assert_eq!(draft.add(&deleted("c", 4, Some(1))).unwrap_err().code(), "output");
+    }
+}

@@ -1,0 +1,366 @@
+//! The byte-level alphabet of everything Kvorum stores or sends in binary.
+//!
+//! Integers are little-endian and of fixed width, byte strings carry a 32-bit
+//! length, lists a 32-bit count, options a presence byte. Each user puts a version byte
+//! in front. Nothing here knows what the bytes mean, and nothing here panics or
+//! allocates by a length it has not checked against the input that is there.
+
+use bytes::{BufMut, Bytes};
+
+/// Why bytes could not be decoded. Undecodable is never the same as absent.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The input ends inside a field.
+    #[error("input ends inside {field}: {need} bytes needed, {have} left")]
+    Truncated {
+        /// The field that was being read.
+        field: &'static str,
+        /// Bytes that the field needs.
+        need: usize,
+        /// Bytes that were left.
+        have: usize,
+    },
+    /// A tag that this release does not know.
+    #[error("unknown {field} {tag}")]
+    UnknownTag {
+        /// The field that holds the tag.
+        field: &'static str,
+        /// The tag that was found.
+        tag: u8,
+    },
+    /// The format version is not one that this release reads.
+    #[error("{what} has format version {found}, but this release reads {known}")]
+    Version {
+        /// What was being decoded.
+        what: &'static str,
+        /// The version found.
+        found: u8,
+        /// The version understood.
+        known: u8,
+    },
+    /// A byte string that must be UTF-8 is not.
+    #[error("{field} is not UTF-8")]
+    NotUtf8 {
+        /// The field that was being read.
+        field: &'static str,
+    },
+    /// The fields decode, but together they are not a value that can be.
+    #[error("{field} is invalid: {reason}")]
+    Invalid {
+        /// The field that was being read.
+        field: &'static str,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// Values are nested in one another more often than is allowed.
+    #[error("{field} is nested more than {limit} deep")]
+    TooDeep {
+        /// What is nested.
+        field: &'static str,
+        /// The limit.
+        limit: usize,
+    },
+    /// Bytes remain where the value should have ended.
+    #[error("{0} bytes left over after the value")]
+    Trailing(usize),
+}
+
+/// Room that is made for the items of a list before they are read.
+const MAX_RESERVED_ITEMS: usize = 1024;
+
+/// Appends a byte string with its 32-bit length.
+///
+/// # Panics
+/// If `bytes` is 4 GiB or longer; every caller's limits are far below.
+pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    let len = u32::try_from(bytes.len()).expect("byte strings are limited far below 4 GiB");
+    out.put_u32_le(len);
+    out.extend_from_slice(bytes);
+}
+
+/// Appends a presence byte and, when present, what `write` appends.
+pub fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, write: impl FnOnce(&mut Vec<u8>, &T)) {
+    match value {
+        None => out.push(0),
+        Some(value) => {
+            out.push(1);
+            write(out, value);
+        }
+    }
+}
+
+/// A value with a binary form that delimits itself.
+///
+/// `K` exists for the orphan rule: to encode a foreign type, a crate names a marker type of its own. A type
+/// has one implementation, so callers never name `K`.
+pub trait Encode<K = ()> {
+    /// Appends the form.
+    fn encode_to(&self, out: &mut Vec<u8>);
+}
+
+/// Appends fields to a buffer. The calls chain, so that a form is written as [`Reader`] reads it: field by
+/// field, and each by its type.
+pub trait Writer {
+    /// Appends a value.
+    fn field<K>(&mut self, value: &impl Encode<K>) -> &mut Self;
+
+    /// Appends the byte that tells which of several forms follows.
+    fn tag(&mut self, tag: u8) -> &mut Self {
+        self.field(&tag)
+    }
+
+    /// Appends the count of a list, whose items are to follow.
+    fn length(&mut self, count: usize) -> &mut Self {
+        self.field(&u32::try_from(count).expect("lists are limited far below 2^32 items"))
+    }
+
+    /// Appends a list.
+    fn list<'a, K, T: Encode<K> + 'a>(
+        &mut self,
+        items: impl IntoIterator<Item = &'a T, IntoIter: ExactSizeIterator>,
+    ) -> &mut Self {
+        let items = items.into_iter();
+        self.length(items.len());
+        items.fold(self, Self::field)
+    }
+}
+
+impl Writer for Vec<u8> {
+    fn field<K>(&mut self, value: &impl Encode<K>) -> &mut Self {
+        value.encode_to(self);
+        self
+    }
+}
+
+macro_rules! integers {
+    ($($integer:ty),+) => {$(
+        impl Encode for $integer {
+            fn encode_to(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&self.to_le_bytes());
+            }
+        }
+    )+};
+}
+integers!(u8, u32, u64, i64);
+
+impl Encode for bool {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+}
+
+impl Encode for Bytes {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self);
+    }
+}
+
+impl Encode for String {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.as_bytes());
+    }
+}
+
+impl<K, T: Encode<K>> Encode<K> for Option<T> {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        put_option(out, self.as_ref(), |out, value| value.encode_to(out));
+    }
+}
+
+/// The form of `value` behind a version byte.
+pub fn versioned<K>(version: u8, value: &impl Encode<K>) -> Vec<u8> {
+    let mut out = vec![version];
+    value.encode_to(&mut out);
+    out
+}
+
+/// Reads all of `input`, which is `what` behind the version byte `known`.
+pub fn read_versioned<T>(
+    input: Bytes,
+    what: &'static str,
+    known: u8,
+    read: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
+    let mut r = Reader::new(input);
+    r.version(what, known)?;
+    let value = read(&mut r)?;
+    r.finish().map(|()| value)
+}
+
+/// Reads fields from the front of a buffer; byte strings share its memory.
+#[derive(Debug, Clone)]
+pub struct Reader {
+    input: Bytes,
+    /// How many bytes of it were read.
+    read: usize,
+}
+
+impl Reader {
+    /// Reads from the start of `input`.
+    pub fn new(input: Bytes) -> Self {
+        Self { input, read: 0 }
+    }
+
+    /// How many bytes are left.
+    pub fn remaining(&self) -> usize {
+        self.input.len() - self.read
+    }
+
+    /// The place of the next `need` bytes, which are read by this.
+    fn take(&mut self, field: &'static str, need: usize) -> Result<std::ops::Range<usize>, DecodeError> {
+        let have = self.remaining();
+        if have < need {
+            return Err(DecodeError::Truncated { field, need, have });
+        }
+        let start = self.read;
+        self.read += need;
+        Ok(start..self.read)
+    }
+
+    fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
+        let place = self.take(field, N)?;
+        let bytes = self.input.get(place).and_then(|bytes| bytes.first_chunk());
+        Ok(*bytes.expect("there are as many as were taken"))
+    }
+
+    /// Reads one byte.
+    pub fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
+        self.array(field).map(u8::from_le_bytes)
+    }
+
+    /// Reads a 32-bit unsigned integer.
+    pub fn u32(&mut self, field: &'static str) -> Result<u32, DecodeError> {
+        self.array(field).map(u32::from_le_bytes)
+    }
+
+    /// Reads a 64-bit unsigned integer.
+    pub fn u64(&mut self, field: &'static str) -> Result<u64, DecodeError> {
+        self.array(field).map(u64::from_le_bytes)
+    }
+
+    /// Reads a 64-bit signed integer.
+    pub fn i64(&mut self, field: &'static str) -> Result<i64, DecodeError> {
+        self.array(field).map(i64::from_le_bytes)
+    }
+
+    /// Reads a truth value: one byte, zero or one.
+    pub fn bool(&mut self, field: &'static str) -> Result<bool, DecodeError> {
+        match self.u8(field)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            tag => Err(DecodeError::UnknownTag { field, tag }),
+        }
+    }
+
+    /// Reads a byte string that shares the input's memory.
+    pub fn bytes(&mut self, field: &'static str) -> Result<Bytes, DecodeError> {
+        let len = self.u32(field)? as usize;
+        let place = self.take(field, len)?;
+        Ok(self.input.slice(place))
+    }
+
+    /// Reads a UTF-8 string.
+    pub fn string(&mut self, field: &'static str) -> Result<String, DecodeError> {
+        String::from_utf8(self.bytes(field)?.to_vec()).map_err(|_| DecodeError::NotUtf8 { field })
+    }
+
+    /// Reads what [`put_option`] wrote.
+    pub fn option<T>(
+        &mut self,
+        field: &'static str,
+        read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        if self.bool(field)? { read(self).map(Some) } else { Ok(None) }
+    }
+
+    /// Reads what [`Writer::list`] wrote.
+    pub fn list<T>(
+        &mut self,
+        field: &'static str,
+        mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.u32(field)? as usize;
+        let mut items = Vec::with_capacity(self.reserved(count));
+        for _ in 0..count {
+            items.push(read(self)?);
+        }
+        Ok(items)
+    }
+
+    /// How many items of a list to make room for. The count is the sender's word, and an item takes many
+    /// times the memory of the byte that could stand for it: room for as many as there are bytes in a large
+    /// message would be gigabytes.
+    fn reserved(&self, count: usize) -> usize {
+        count.min(self.remaining()).min(MAX_RESERVED_ITEMS)
+    }
+
+    /// Reads the version byte of `what` and refuses any but `known`.
+    pub fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
+        let found = self.u8(what)?;
+        if found == known { Ok(()) } else { Err(DecodeError::Version { what, found, known }) }
+    }
+
+    /// Takes everything that is left.
+    pub fn rest(&mut self) -> Bytes {
+        let rest = self.input.slice(self.read..);
+        self.read = self.input.len();
+        rest
+    }
+
+    /// Asserts that the whole input was read.
+    pub fn finish(self) -> Result<(), DecodeError> {
+        match self.remaining() {
+            0 => Ok(()),
+            left => Err(DecodeError::Trailing(left)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_claimed_count_makes_little_room() {
+        let large = Reader::new(vec![0; 1 << 20].into());
+        assert_eq!(large.reserved(u32::MAX as usize), MAX_RESERVED_ITEMS);
+        assert_eq!(large.reserved(7), 7);
+        assert_eq!(Reader::new(Bytes::new()).reserved(7), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn fields_round_trip(a in any::<u64>(), b in any::<i64>(), s in any::<Vec<u8>>(), o in any::<Option<u32>>()) {
+            let mut out = Vec::new();
+            out.put_u64_le(a);
+            out.put_i64_le(b);
+            put_bytes(&mut out, &s);
+            put_option(&mut out, o.as_ref(), |out, v| out.put_u32_le(*v));
+            let mut r = Reader::new(out.into());
+            prop_assert_eq!(r.u64("a"), Ok(a));
+            prop_assert_eq!(r.i64("b"), Ok(b));
+            prop_assert_eq!(r.bytes("s"), Ok(Bytes::from(s)));
+            prop_assert_eq!(r.option("o", |r| r.u32("o")), Ok(o));
+            prop_assert_eq!(r.finish(), Ok(()));
+        }
+
+        #[test]
+        fn any_input_is_an_answer_not_a_panic(input in any::<Vec<u8>>()) {
+            let mut r = Reader::new(input.into());
+            let _ = r.option("o", |r| r.string("s"));
+            let _ = r.bytes("b");
+            let _ = r.version("v", 1);
+            let _ = r.finish();
+        }
+    }
+
+    #[test]
+    fn a_length_beyond_the_input_is_refused_before_it_is_allocated() {
+        let mut r = Reader::new(Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 1]));
+        assert_eq!(
+            r.bytes("value"),
+            Err(DecodeError::Truncated { field: "value", need: 0xffff_ffff, have: 1 })
+        );
+    }
+}

@@ -1,0 +1,413 @@
+//! Commands and outcomes round-trip in every form, and nothing that is read can
+//! panic.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::auth::AccessRefusal;
+use crate::keyspace::{KeyRange, KeyValue, RangeRequest, RangeResult, Record, RevisionBounds, Sort, SortBy};
+use crate::memory_budget::InflightBytes;
+
+fn bytes() -> impl Strategy<Value = Bytes> {
+    proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
+}
+
+fn ranges() -> impl Strategy<Value = KeyRange> {
+    prop_oneof![
+        bytes().prop_map(KeyRange::One),
+        bytes().prop_map(KeyRange::From),
+        (bytes(), bytes()).prop_map(|(start, end)| KeyRange::Between { start, end }),
+    ]
+}
+
+fn range_requests() -> impl Strategy<Value = RangeRequest> {
+    let by = prop_oneof![
+        Just(SortBy::Key),
+        Just(SortBy::Version),
+        Just(SortBy::CreateRevision),
+        Just(SortBy::ModRevision),
+        Just(SortBy::Value),
+    ];
+    let sort = proptest::option::of(
+        (by, any::<bool>(), any::<bool>()).prop_map(|(by, descending, first_only)| Sort {
+            by,
+            descending,
+            first_only,
+        }),
+    );
+    let bounds = any::<[i64; 4]>().prop_map(|[min_mod, max_mod, min_create, max_create]| RevisionBounds {
+        min_mod,
+        max_mod,
+        min_create,
+        max_create,
+    });
+    let bounds = prop_oneof![Just(RevisionBounds::default()), bounds];
+    (ranges(), any::<Option<i64>>(), any::<Option<u64>>(), sort, any::<[bool; 2]>(), bounds).prop_map(
+        |(keys, at, limit, sort, [keys_only, count_only], revisions)| RangeRequest {
+            keys,
+            at,
+            limit,
+            sort,
+            keys_only,
+            count_only,
+            revisions,
+        },
+    )
+}
+
+fn compares() -> impl Strategy<Value = Compare> {
+    let target = prop_oneof![
+        any::<i64>().prop_map(Target::Version),
+        any::<i64>().prop_map(Target::CreateRevision),
+        any::<i64>().prop_map(Target::ModRevision),
+        any::<i64>().prop_map(Target::Lease),
+        bytes().prop_map(Target::Value),
+    ];
+    let relation = prop_oneof![
+        Just(Relation::Equal),
+        Just(Relation::Greater),
+        Just(Relation::Less),
+        Just(Relation::NotEqual)
+    ];
+    (ranges(), target, relation).prop_map(|(keys, target, relation)| Compare { keys, target, relation })
+}
+
+fn txns() -> impl Strategy<Value = Txn> {
+    let put = (bytes(), proptest::option::of(bytes()), any::<Option<i64>>(), any::<bool>())
+        .prop_map(|(key, value, lease, want_previous)| Op::Put(PutOp { key, value, lease, want_previous }));
+    let delete = (ranges(), any::<bool>())
+        .prop_map(|(keys, want_previous)| Op::Delete(DeleteOp { keys, want_previous }));
+    let op = prop_oneof![put, delete, range_requests().prop_map(Op::Range)].boxed();
+    let txn = |op: BoxedStrategy<Op>| {
+        let ops = proptest::collection::vec(op, 0..3);
+        (proptest::collection::vec(compares(), 0..3), ops.clone(), ops)
+            .prop_map(|(compares, success, failure)| Txn { compares, success, failure })
+    };
+    let nested = prop_oneof![3 => op.clone(), 1 => txn(op).prop_map(Op::Txn)].boxed();
+    txn(nested)
+}
+
+fn alarm_kinds() -> impl Strategy<Value = AlarmKind> {
+    prop_oneof![Just(AlarmKind::NoSpace), Just(AlarmKind::LowDisk), Just(AlarmKind::Corrupt)]
+}
+
+fn quota_changes() -> impl Strategy<Value = QuotaChange> {
+    prop_oneof![
+        (bytes(), any::<u64>()).prop_map(|(prefix, limit)| QuotaChange::Set { prefix, limit }),
+        bytes().prop_map(|prefix| QuotaChange::Remove { prefix }),
+        (bytes(), bytes()).prop_map(|(prefix, from)| QuotaChange::Count { prefix, from }),
+    ]
+}
+
+fn member_changes() -> impl Strategy<Value = MemberChange> {
+    let urls = || proptest::collection::vec(".{0,9}", 0..3);
+    let card = (".{0,9}", urls(), urls(), any::<Option<bool>>()).prop_map(
+        |(name, peer_urls, client_urls, will_vote)| MemberCard { name, peer_urls, client_urls, will_vote },
+    );
+    let moves =
+        || proptest::option::of((any::<u64>(), ".{0,9}").prop_map(|(id, addr)| MemberMove { id, addr }));
+    prop_oneof![
+        (moves(), moves()).prop_map(|(expected, next)| MemberChange::UpdateAddress { expected, next }),
+        (any::<u64>(), card).prop_map(|(id, card)| MemberChange::Write { id, attributes: card }),
+        any::<u64>().prop_map(|id| MemberChange::Remove { id }),
+    ]
+}
+
+fn commands() -> impl Strategy<Value = Command> {
+    let condition = proptest::option::of(prop_oneof![
+        any::<i64>().prop_map(Condition::ModRevision),
+        Just(Condition::Exists),
+        Just(Condition::Absent),
+    ]);
+    let write = prop_oneof![
+        4 => (bytes(), bytes(), any::<i64>()).prop_map(|(key, value, lease)| Write::Put { key, value, lease }),
+        2 => bytes().prop_map(|key| Write::Delete { key }),
+        4 => txns().prop_map(Write::Txn),
+        1 => any::<i64>().prop_map(|revision| Write::Compact { revision }),
+        1 => any::<(i64, i64)>().prop_map(|(id, ttl)| Write::LeaseGrant { id, ttl }),
+        1 => any::<i64>().prop_map(|id| Write::LeaseRevoke { id }),
+        1 => any::<Vec<i64>>().prop_map(|ids| Write::LeaseRenew { ids }),
+        1 => any::<(u64, u64, Vec<i64>)>()
+            .prop_map(|(term, clock, expired)| Write::LeaseTick { term, clock, expired }),
+        1 => (alarm_kinds(), any::<u64>(), any::<bool>())
+            .prop_map(|(kind, member, raised)| Write::Alarm { kind, member, raised }),
+        1 => any::<(u64, u8)>().prop_map(|(term, level)| Write::FeatureLevel { term, level }),
+        1 => any::<i64>().prop_map(|revision| Write::BumpRevision { revision }),
+        1 => ".{0,9}".prop_map(|name| Write::Access(AccessChange::DeleteUser { name })),
+        1 => (".{0,9}", bytes(), any::<u64>()).prop_map(|(name, token, at)| Write::Login { name, token, at }),
+        1 => quota_changes().prop_map(Write::Quota),
+        1 => member_changes().prop_map(Write::Member),
+    ];
+    let idempotency = proptest::option::of((bytes(), any::<(u64, u64, Option<u64>)>()).prop_map(
+        |(token, (proposed_at_ms, expires_at_ms, stamp))| Idempotency {
+            key: token,
+            proposed_at_ms,
+            expires_at_ms,
+            stamp,
+        },
+    ));
+    let author = prop_oneof![
+        4 => Just(Author::Anonymous),
+        1 => Just(Author::Operator),
+        2 => (".{0,9}", any::<u64>()).prop_map(|(name, at)| Author::User { name, at }),
+    ];
+    (write, condition, idempotency, author).prop_map(|(write, condition, idempotency, author)| Command {
+        write,
+        condition,
+        idempotency,
+        principal: author,
+    })
+}
+
+fn key_values() -> impl Strategy<Value = KeyValue> {
+    (bytes(), bytes(), any::<[i64; 4]>()).prop_map(
+        |(key, value, [create_revision, mod_revision, version, lease])| KeyValue {
+            key,
+            record: Record { value, create_revision, mod_revision, version, lease },
+        },
+    )
+}
+
+fn txn_outcomes() -> impl Strategy<Value = TxnOutcome> {
+    let items = || proptest::collection::vec(key_values(), 0..3);
+    let response =
+        prop_oneof![
+            (any::<i64>(), proptest::option::of(key_values()))
+                .prop_map(|(revision, previous)| OpOutcome::Put { revision, previous }),
+            (any::<i64>(), any::<u64>(), items())
+                .prop_map(|(revision, count, previous)| OpOutcome::Deleted { revision, count, previous }),
+            (any::<i64>(), items(), any::<u64>(), any::<[bool; 2]>()).prop_map(
+                |(revision, items, count, [more, truncated])| OpOutcome::Range {
+                    revision,
+                    found: RangeResult { items, more, count, truncated, ..RangeResult::default() }
+                }
+            ),
+        ]
+        .boxed();
+    let txn = |response: BoxedStrategy<OpOutcome>| {
+        (any::<bool>(), proptest::collection::vec(response, 0..3))
+            .prop_map(|(succeeded, responses)| TxnOutcome { succeeded, responses, ..TxnOutcome::default() })
+    };
+    let nested = prop_oneof![3 => response.clone(), 1 => txn(response).prop_map(OpOutcome::Txn)].boxed();
+    txn(nested)
+}
+
+#[test]
+fn a_long_answer_that_does_not_fit_is_forgotten_and_a_short_one_never() {
+    let outcome = |value: usize| {
+        let value = vec![7; value].into();
+        let record = Record { value, create_revision: 1, mod_revision: 2, version: 2, lease: 0 };
+        let previous = Some(KeyValue { key: Bytes::from_static(b"k"), record });
+        let responses = vec![OpOutcome::Put { revision: 9, previous }];
+        let done = TxnOutcome { succeeded: true, responses, ..TxnOutcome::default() };
+        Outcome { revision: 9, result: OutcomeResult::Txn(done) }
+    };
+    let inflight = InflightBytes::new(100_000);
+    let long = outcome(80_000).counted_in(&inflight);
+    assert_eq!(long, outcome(80_000));
+    assert!(inflight.held() > 80_000);
+    let rejection = Rejection::ResponseUnavailable { revision: 9 };
+    let forgotten = Outcome { revision: 9, result: OutcomeResult::Rejected(rejection) };
+    assert_eq!(outcome(80_000).counted_in(&inflight), forgotten);
+    assert_eq!(outcome(10_000).counted_in(&inflight), outcome(10_000));
+    drop(long);
+    assert_eq!(inflight.held(), 0);
+}
+
+fn outcomes() -> impl Strategy<Value = Outcome> {
+    let rejection = prop_oneof![
+        any::<i64>().prop_map(|mod_revision| Rejection::ConditionFailed { mod_revision }),
+        Just(Rejection::IdempotencyMismatch),
+        Just(Rejection::StaleStamp),
+        ".*".prop_map(Rejection::Undecodable),
+        any::<i64>().prop_map(|id| Rejection::LeaseNotFound { id }),
+        any::<i64>().prop_map(|id| Rejection::LeaseExists { id }),
+        Just(Rejection::KeyNotFound),
+        any::<(i64, i64)>().prop_map(|(requested, oldest)| Rejection::Compacted { requested, oldest }),
+        any::<(i64, i64)>().prop_map(|(requested, current)| Rejection::FutureRevision { requested, current }),
+        any::<i64>().prop_map(|revision| Rejection::ResponseUnavailable { revision }),
+        any::<u64>().prop_map(|member| Rejection::NoSpace { member }),
+        any::<u64>().prop_map(|member| Rejection::Corrupt { member }),
+        any::<(u64, u64)>()
+            .prop_map(|(max_keys, max_bytes)| Rejection::DeletionTooLarge { max_keys, max_bytes }),
+        any::<(u64, u64)>().prop_map(|(max_keys, max_bytes)| Rejection::ScanTooLarge { max_keys, max_bytes }),
+        proptest::sample::select(AccessRefusal::all().collect::<Vec<_>>()).prop_map(Rejection::Access),
+        (bytes(), any::<(u64, u64)>()).prop_map(|(prefix, (limit, bytes))| Rejection::QuotaExceeded {
+            prefix,
+            limit,
+            bytes
+        }),
+    ];
+    let result = prop_oneof![
+        Just(OutcomeResult::Nothing),
+        any::<(bool, i64)>().prop_map(|(created, version)| OutcomeResult::Put { created, version }),
+        any::<u64>().prop_map(|count| OutcomeResult::Deleted { count }),
+        rejection.prop_map(OutcomeResult::Rejected),
+        txn_outcomes().prop_map(OutcomeResult::Txn),
+        Just(OutcomeResult::Compacted),
+        any::<(i64, i64)>().prop_map(|(id, ttl)| OutcomeResult::LeaseGranted { id, ttl }),
+        any::<bool>().prop_map(|more| OutcomeResult::LeaseRevoked { more }),
+        any::<Vec<i64>>().prop_map(|ttls| OutcomeResult::LeasesRenewed { ttls }),
+        any::<bool>().prop_map(|was_raised| OutcomeResult::Alarm { was_raised }),
+    ];
+    (any::<i64>(), result).prop_map(|(revision, result)| Outcome { revision, result })
+}
+
+proptest! {
+    #[test]
+    fn commands_round_trip_in_binary_and_json(command in commands()) {
+        let proposal = command.encode();
+        prop_assert_eq!(proposal.decode(), Ok(command));
+        let json = serde_json::to_string(&proposal).expect("a valid command has a JSON form");
+        prop_assert_eq!(serde_json::from_str::<Proposal>(&json).expect("it parses"), proposal);
+    }
+
+    #[test]
+    fn a_kind_of_write_keeps_the_level_at_which_a_build_first_knew_it(command in commands()) {
+        let proposal = Command::of(command.write).encode();
+        // The tag follows the level, the author and two absent options.
+        let level = match proposal.as_bytes()[4] {
+            1..=15 => 1,
+            // A release at a lower level would reject a new kind of write that newer members apply.
+            _ => 2,
+        };
+        prop_assert_eq!(proposal.feature_level(), level);
+    }
+
+    #[test]
+    fn a_proposed_command_gets_its_time_and_nothing_else(command in commands(), now in any::<u64>()) {
+        let mut expected = command.clone();
+        if let Some(idempotency) = &mut expected.idempotency {
+            let lifetime = idempotency.expires_at_ms.saturating_sub(idempotency.proposed_at_ms);
+            (idempotency.proposed_at_ms, idempotency.expires_at_ms) = (now, now.saturating_add(lifetime));
+        }
+        prop_assert_eq!(command.encode().proposed_at(now).decode(), Ok(expected));
+    }
+
+    #[test]
+    fn outcomes_round_trip(outcome in outcomes()) {
+        prop_assert_eq!(Outcome::decode(outcome.encode().into()), Ok(outcome));
+    }
+
+    #[test]
+    fn any_bytes_decode_or_are_refused(input in any::<Vec<u8>>()) {
+        let _ = Proposal::from_bytes(input.clone().into()).decode();
+        let _ = Outcome::decode(input.into());
+    }
+
+    #[test]
+    fn a_cut_command_is_refused(command in commands(), cut in 1_usize..8) {
+        let whole = command.encode().as_bytes().clone();
+        let kept = whole.len().saturating_sub(cut);
+        prop_assert!(Proposal::from_bytes(whole.slice(..kept)).decode().is_err());
+    }
+}
+
+#[test]
+fn a_command_begins_with_the_feature_level_that_it_needs() {
+    let proposal = Command::put("k", "v").encode();
+    let written = [[1, 0, 0, 0, 1].as_slice(), b"\x01\0\0\0k", &[0; 8], b"\x01\0\0\0v"].concat();
+    assert_eq!(proposal.as_bytes(), &written);
+    assert_eq!(proposal.feature_level(), 1);
+    let user = Author::User { name: "bob".to_owned(), at: 7 };
+    let named = Command::put("k", "v").by(user).encode();
+    let origin = [[1, 2, 7, 0, 0, 0, 0, 0, 0, 0].as_slice(), b"\x03\0\0\0bob"].concat();
+    assert_eq!(named.as_bytes(), &[&origin, &written[2..]].concat());
+    let (found, known) = (FEATURE_LEVEL + 1, FEATURE_LEVEL);
+    let newer = Proposal::from_bytes(vec![found, 0, 0, 0, 1].into());
+    assert_eq!(newer.decode(), Err(DecodeError::Version { what: "command", found, known }));
+    assert_eq!(newer.feature_level(), found);
+}
+
+#[test]
+fn changes_of_quotas_are_sent_as_the_format_description_has_them() {
+    let prefix = || Bytes::from_static(b"a/");
+    // The level, anybody, no condition, no token, the kind of the write.
+    let head: [u8; 5] = [1, 0, 0, 0, 14];
+    let sent = |change, written: &[u8]| {
+        let proposal = Command::of(Write::Quota(change)).encode();
+        assert_eq!(proposal.as_bytes(), &[head.as_slice(), written].concat());
+    };
+    let limited = QuotaChange::Set { prefix: prefix(), limit: 258 };
+    sent(limited, b"\x01\x02\0\0\0a/\x02\x01\0\0\0\0\0\0");
+    sent(QuotaChange::Remove { prefix: prefix() }, b"\x02\x02\0\0\0a/");
+    let count = QuotaChange::Count { prefix: prefix(), from: "a/k".into() };
+    sent(count, b"\x03\x02\0\0\0a/\x03\0\0\0a/k");
+
+    let refused = Rejection::QuotaExceeded { prefix: prefix(), limit: 1, bytes: 2 };
+    let outcome = Outcome { revision: 3, result: OutcomeResult::Rejected(refused) }.encode();
+    let numbers = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0";
+    assert_eq!(outcome, [b"\x01\x03\0\0\0\0\0\0\0\x17\x02\0\0\0a/".as_slice(), numbers].concat());
+}
+
+#[test]
+fn cards_of_members_are_sent_as_the_format_has_it() {
+    let sent = |change, written: &[u8]| {
+        let proposal = Command::of(Write::Member(change)).encode();
+        assert_eq!(proposal.as_bytes(), &[[1, 0, 0, 0, 15].as_slice(), written].concat());
+    };
+    let card = MemberCard {
+        name: "a".to_owned(),
+        peer_urls: vec!["p".to_owned()],
+        client_urls: Vec::new(),
+        will_vote: Some(true),
+    };
+    let written = b"\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a\x01\0\0\0\x01\0\0\0p\0\0\0\0\x01\x01";
+    sent(MemberChange::Write { id: 7, attributes: card }, written);
+    sent(MemberChange::Remove { id: 7 }, b"\x02\x07\0\0\0\0\0\0\0");
+    let moved = MemberChange::UpdateAddress {
+        expected: None,
+        next: Some(MemberMove { id: 7, addr: "a".to_owned() }),
+    };
+    let proposal = Command::of(Write::Member(moved)).encode();
+    assert_eq!(&proposal.as_bytes()[..], b"\x01\0\0\0\x0f\x03\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0a");
+}
+
+#[test]
+fn a_fingerprint_tells_commands_apart_and_not_their_tokens() {
+    let with = |token: &'static str, now: u64, command: Command| {
+        let idempotency =
+            Idempotency { key: token.into(), proposed_at_ms: now, expires_at_ms: now + 9, stamp: None };
+        Command { idempotency: Some(idempotency), ..command }.encode().fingerprint()
+    };
+    let put = || Command::put("k", "v");
+    assert_eq!(with("a", 1, put()), with("longer", 2, put()));
+    // Stored with each token, so fixed for good.
+    assert_eq!(with("a", 1, put()), 433_988_968_559_640_562);
+    for other in [Command::put("k", "w"), Command::delete("k"), put().only_if(Condition::Exists)] {
+        assert_ne!(with("a", 1, other), with("a", 1, put()));
+    }
+    let by = |name: &str, at| put().by(Author::User { name: name.to_owned(), at });
+    assert_eq!(with("a", 1, by("bob", 7)), with("b", 2, by("bob", 8)), "rules may change meanwhile");
+    assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, by("eve", 7)));
+    assert_ne!(with("a", 1, by("bob", 7)), with("a", 1, put()));
+}
+
+#[test]
+fn transactions_are_nested_only_so_deep() {
+    let nest = |depth: usize| {
+        let innermost = Txn::default();
+        (1..depth).fold(innermost, |txn, _| Txn::of(Op::Txn(txn)))
+    };
+    let command = |depth| Command::of(Write::Txn(nest(depth)));
+    // All replicas must refuse the same.
+    assert_eq!(MAX_TXN_DEPTH, 32);
+    assert_eq!(command(MAX_TXN_DEPTH).encode().decode(), Ok(command(MAX_TXN_DEPTH)));
+    assert_eq!(
+        command(MAX_TXN_DEPTH + 1).encode().decode(),
+        Err(DecodeError::TooDeep { field: "nested transaction", limit: MAX_TXN_DEPTH })
+    );
+}
+
+#[test]
+fn stamp_follows_the_idempotency_key_and_is_not_fingerprinted() {
+    let encode = |stamp| {
+        let idempotency = Idempotency { key: "t".into(), proposed_at_ms: 1, expires_at_ms: 9, stamp };
+        Command { idempotency: Some(idempotency), ..Command::put("k", "v") }.encode()
+    };
+    let (plain, stamped) = (encode(None), encode(Some(7)));
+    assert!(plain.as_bytes().starts_with(b"\x01\0\0\x01\x01\0\0\0t\0\x01"));
+    assert!(stamped.as_bytes().starts_with(b"\x01\0\0\x01\x01\0\0\0t\x01\x07\0\0\0\0\0\0\0\x01"));
+    assert_eq!(stamped.fingerprint(), plain.fingerprint());
+    assert_eq!(stamped.small_writes(), Some(1));
+}

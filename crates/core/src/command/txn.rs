@@ -1,0 +1,312 @@
+//! Transactions: compares, then one of two lists of operations, all at one
+//! revision (etcd's `Txn`).
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::json_bytes;
+use crate::codec::{DecodeError, Encode, Reader, Writer as _};
+use crate::keyspace::{KeyRange, RangeRequest, RevisionBounds, Sort, SortBy};
+
+/// How deep transactions may be nested in one another.
+pub const MAX_TXN_DEPTH: usize = 32;
+
+/// Carries out `success` if all compares hold, else `failure`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Txn {
+    /// What must hold of the state before the transaction.
+    pub compares: Vec<Compare>,
+    /// What is done then. A later operation sees what earlier ones did.
+    pub success: Vec<Op>,
+    /// What is done otherwise.
+    pub failure: Vec<Op>,
+}
+
+/// One operation of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Op {
+    /// Sets a key.
+    Put(PutOp),
+    /// Removes a range of keys.
+    Delete(DeleteOp),
+    /// Reads a range of keys.
+    Range(RangeRequest),
+    /// Runs another transaction inside this one, at the same revision. Its
+    /// compares too look at the state before the whole transaction.
+    Txn(Txn),
+}
+
+/// Sets a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutOp {
+    /// The key.
+    #[serde(with = "json_bytes")]
+    pub key: Bytes,
+    /// The value; `None` keeps the one that the key holds, which must be there.
+    #[serde(with = "json_bytes::option")]
+    pub value: Option<Bytes>,
+    /// The lease the key is attached to, zero for none; `None` keeps the one that
+    /// the key has, which must be there.
+    pub lease: Option<i64>,
+    /// Whether to answer what the key held.
+    pub want_previous: bool,
+}
+
+/// Removes a range of keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteOp {
+    /// Which keys.
+    pub keys: KeyRange,
+    /// Whether to answer what they held.
+    pub want_previous: bool,
+}
+
+/// How a compare's two sides must stand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Relation {
+    /// The key's side equals the given one.
+    Equal,
+    /// It is greater.
+    Greater,
+    /// It is less.
+    Less,
+    /// It differs.
+    NotEqual,
+}
+
+/// What of a key is compared, and with what. An absent key has zero for every
+/// number, and no value: a compare of its value never holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// How often it was set since it was created.
+    Version(i64),
+    /// The revision that created it.
+    CreateRevision(i64),
+    /// The revision that set it last.
+    ModRevision(i64),
+    /// Its value.
+    Value(#[serde(with = "json_bytes")] Bytes),
+    /// The lease it is attached to.
+    Lease(i64),
+}
+
+/// A demand on every key of a range. A range without keys is compared as one
+/// absent key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compare {
+    /// Which keys.
+    pub keys: KeyRange,
+    /// What of them, and with what.
+    pub target: Target,
+    /// How the key's side must stand to the given one.
+    pub relation: Relation,
+}
+
+impl Txn {
+    /// A transaction that does `op` without asking anything.
+    pub fn of(op: Op) -> Self {
+        Self { compares: Vec::new(), success: vec![op], failure: Vec::new() }
+    }
+
+    /// Whether no branch of it changes anything, whatever the compares say.
+    pub fn is_read_only(&self) -> bool {
+        self.success.iter().chain(&self.failure).all(|op| match op {
+            Op::Put(_) | Op::Delete(_) => false,
+            Op::Range(_) => true,
+            Op::Txn(txn) => txn.is_read_only(),
+        })
+    }
+
+    /// Whether a branch of it sets a key, whichever the compares choose.
+    pub fn may_put(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|op| match op {
+            Op::Put(_) => true,
+            Op::Delete(_) | Op::Range(_) => false,
+            Op::Txn(txn) => txn.may_put(),
+        })
+    }
+
+    /// Whether it looks at single keys alone, as they are now.
+    pub fn is_of_single_keys(&self) -> bool {
+        let is_one = |keys: &KeyRange| matches!(keys, KeyRange::One(_));
+        self.compares.iter().all(|compare| is_one(&compare.keys))
+            && self.success.iter().chain(&self.failure).all(|op| match op {
+                Op::Put(_) => true,
+                Op::Delete(delete) => is_one(&delete.keys),
+                Op::Range(request) => is_one(&request.keys) && request.at.is_none(),
+                Op::Txn(txn) => txn.is_of_single_keys(),
+            })
+    }
+
+    pub(super) fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
+        read_txn(r, MAX_TXN_DEPTH)
+    }
+}
+
+impl Encode for Txn {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.list(&self.compares).list(&self.success).list(&self.failure);
+    }
+}
+
+impl Encode for Op {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Put(put) => {
+                out.tag(1).field(&put.key).field(&put.value).field(&put.lease).field(&put.want_previous)
+            }
+            Self::Delete(delete) => out.tag(2).field(&delete.keys).field(&delete.want_previous),
+            Self::Range(request) => out.tag(3).field(request),
+            Self::Txn(txn) => out.tag(4).field(txn),
+        };
+    }
+}
+
+impl Encode for Compare {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.keys).tag(match self.relation {
+            Relation::Equal => 1,
+            Relation::Greater => 2,
+            Relation::Less => 3,
+            Relation::NotEqual => 4,
+        });
+        match &self.target {
+            Target::Version(number) => out.tag(1).field(number),
+            Target::CreateRevision(number) => out.tag(2).field(number),
+            Target::ModRevision(number) => out.tag(3).field(number),
+            Target::Lease(number) => out.tag(4).field(number),
+            Target::Value(value) => out.tag(5).field(value),
+        };
+    }
+}
+
+fn read_txn(r: &mut Reader, depth: usize) -> Result<Txn, DecodeError> {
+    let Some(depth) = depth.checked_sub(1) else {
+        return Err(DecodeError::TooDeep { field: "nested transaction", limit: MAX_TXN_DEPTH });
+    };
+    Ok(Txn {
+        compares: r.list("compares", read_compare)?,
+        success: r.list("operations", |r| read_op(r, depth))?,
+        failure: r.list("operations", |r| read_op(r, depth))?,
+    })
+}
+
+fn read_op(r: &mut Reader, depth: usize) -> Result<Op, DecodeError> {
+    match r.u8("operation")? {
+        1 => Ok(Op::Put(PutOp {
+            key: r.bytes("key")?,
+            value: r.option("value", |r| r.bytes("value"))?,
+            lease: r.option("lease", |r| r.i64("lease"))?,
+            want_previous: r.bool("want previous")?,
+        })),
+        2 => Ok(Op::Delete(DeleteOp {
+            keys: KeyRange::decode_from(r)?,
+            want_previous: r.bool("want previous")?,
+        })),
+        3 => Ok(Op::Range(read_range_request(r)?)),
+        4 => Ok(Op::Txn(read_txn(r, depth)?)),
+        tag => Err(DecodeError::UnknownTag { field: "operation", tag }),
+    }
+}
+
+fn read_compare(r: &mut Reader) -> Result<Compare, DecodeError> {
+    let keys = KeyRange::decode_from(r)?;
+    let relation = match r.u8("relation")? {
+        1 => Relation::Equal,
+        2 => Relation::Greater,
+        3 => Relation::Less,
+        4 => Relation::NotEqual,
+        tag => return Err(DecodeError::UnknownTag { field: "relation", tag }),
+    };
+    let target = match r.u8("compare target")? {
+        1 => Target::Version(r.i64("version")?),
+        2 => Target::CreateRevision(r.i64("create revision")?),
+        3 => Target::ModRevision(r.i64("mod revision")?),
+        4 => Target::Lease(r.i64("lease")?),
+        5 => Target::Value(r.bytes("value")?),
+        tag => return Err(DecodeError::UnknownTag { field: "compare target", tag }),
+    };
+    Ok(Compare { keys, target, relation })
+}
+
+const KEYS_ONLY: u8 = 1;
+const COUNT_ONLY: u8 = 2;
+const DESCENDING: u8 = 1;
+const FIRST_ONLY: u8 = 2;
+
+impl Encode for RangeRequest {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        let flags = u8::from(self.keys_only) * KEYS_ONLY + u8::from(self.count_only) * COUNT_ONLY;
+        let bounds = self.revisions.any().then_some(self.revisions);
+        out.field(&self.keys)
+            .field(&self.at)
+            .field(&self.limit)
+            .field(&self.sort)
+            .field(&flags)
+            .field(&bounds);
+    }
+}
+
+impl Encode for Sort {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.tag(match self.by {
+            SortBy::Key => 1,
+            SortBy::Version => 2,
+            SortBy::CreateRevision => 3,
+            SortBy::ModRevision => 4,
+            SortBy::Value => 5,
+        });
+        out.push(u8::from(self.descending) * DESCENDING + u8::from(self.first_only) * FIRST_ONLY);
+    }
+}
+
+impl Encode for RevisionBounds {
+    fn encode_to(&self, out: &mut Vec<u8>) {
+        out.field(&self.min_mod).field(&self.max_mod).field(&self.min_create).field(&self.max_create);
+    }
+}
+
+fn read_range_request(r: &mut Reader) -> Result<RangeRequest, DecodeError> {
+    let keys = KeyRange::decode_from(r)?;
+    let at = r.option("revision", |r| r.i64("revision"))?;
+    let limit = r.option("limit", |r| r.u64("limit"))?;
+    let sort = r.option("sort", |r| {
+        let by = match r.u8("sort target")? {
+            1 => SortBy::Key,
+            2 => SortBy::Version,
+            3 => SortBy::CreateRevision,
+            4 => SortBy::ModRevision,
+            5 => SortBy::Value,
+            tag => return Err(DecodeError::UnknownTag { field: "sort target", tag }),
+        };
+        let flags = r.u8("sort flags")?;
+        if flags & !(DESCENDING | FIRST_ONLY) != 0 {
+            return Err(DecodeError::UnknownTag { field: "sort flags", tag: flags });
+        }
+        Ok(Sort { by, descending: flags & DESCENDING != 0, first_only: flags & FIRST_ONLY != 0 })
+    })?;
+    let flags = r.u8("range flags")?;
+    if flags & !(KEYS_ONLY | COUNT_ONLY) != 0 {
+        return Err(DecodeError::UnknownTag { field: "range flags", tag: flags });
+    }
+    let revisions = r.option("revision bounds", |r| {
+        Ok(RevisionBounds {
+            min_mod: r.i64("least mod revision")?,
+            max_mod: r.i64("greatest mod revision")?,
+            min_create: r.i64("least create revision")?,
+            max_create: r.i64("greatest create revision")?,
+        })
+    })?;
+    Ok(RangeRequest {
+        keys,
+        at,
+        limit,
+        sort,
+        keys_only: flags & KEYS_ONLY != 0,
+        count_only: flags & COUNT_ONLY != 0,
+        revisions: revisions.unwrap_or_default(),
+    })
+}

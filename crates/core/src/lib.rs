@@ -1,0 +1,20 @@
+//! The types that every layer of the Kvorum server shares: commands and their encoding, keys, users and
+//! roles, errors, limits and metrics.
+//!
+//! This crate depends on neither Raft, RocksDB nor HTTP.
+
+pub mod auth;
+pub mod codec;
+pub mod command;
+pub mod error;
+pub mod fd_limit;
+#[cfg(feature = "grpc")]
+pub mod grpc_status;
+pub mod keyspace;
+pub mod limit;
+pub mod memory_budget;
+pub mod metrics;
+pub mod mutants;
+
+/// Identifies a node; no other member has it.
+pub type NodeId = u64;

@@ -1,0 +1,244 @@
+//! Stores that are taken back to an earlier revision, beside the model and beside stores that never went on.
+
+use std::time::{Duration, Instant};
+
+use super::*;
+use crate::engine::Scan;
+use crate::schema::{CHANGES, CURRENT, HISTORY, LEASE_KEYS, RecordCodec as _, VALUES};
+
+/// A lease that lives on, and one that ends after all else has happened.
+const LIVING: i64 = 1;
+const ENDING: i64 = 2;
+
+fn grant(store: &Store) {
+    let mut session = store.begin();
+    for id in [LIVING, ENDING] {
+        session.set_lease(Lease { id, ttl: 60, expires_at: 60_000, ending: false });
+    }
+    session.commit().unwrap();
+}
+
+/// Ends the lease [`ENDING`] and removes its keys.
+fn revoke(store: &Store, model: &mut Model) {
+    let mut session = store.begin();
+    for key in session.lease_keys(ENDING, usize::MAX).unwrap() {
+        session.delete(key.clone()).unwrap();
+        model.delete(&key);
+    }
+    session.remove_lease(ENDING);
+    session.commit().unwrap();
+}
+
+fn compact(store: &Store, revision: i64) {
+    let mut session = store.begin();
+    session.compact(revision).unwrap();
+    session.commit().unwrap();
+    settle(store);
+}
+
+fn settle(store: &Store) {
+    assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
+}
+
+/// Takes the store back and opens it again.
+fn rewound(dir: &Path, store: Store, revision: i64) -> Store {
+    store.rewind(revision).unwrap();
+    store.close().unwrap();
+    open(dir)
+}
+
+/// All that is stored for keys.
+fn content(store: &Store) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
+    let mut content = Vec::new();
+    for family in [CURRENT, HISTORY, CHANGES, VALUES, LEASE_KEYS] {
+        let mut cursor = store.shared.db.cursor(store.shared.family(family), Scan::default());
+        cursor.first().unwrap();
+        while let Some((key, value)) = cursor.entry() {
+            content.push((family, key.to_vec(), value.to_vec()));
+            cursor.step().unwrap();
+        }
+    }
+    content
+}
+
+/// A revision that can be read, so many hundredths of the way from the oldest to the newest.
+fn at(model: &Model, hundredths: i64) -> i64 {
+    model.oldest + (model.revision - model.oldest) * hundredths / 100
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn a_rewound_store_is_as_it_was_then_and_goes_on_from_there(
+        batches in vec(vec(model::op(), 1..8), 1..16),
+        compacted in 0_i64..=100,
+        wanted in 0_i64..=100,
+        later in vec(model::op(), 1..12),
+        queries in vec(query(), 1..6),
+    ) {
+        let (dir, store) = fresh();
+        grant(&store);
+        let mut model = Model::default();
+        for ops in &batches {
+            apply(&store, &mut model, ops, 0);
+        }
+        let oldest = at(&model, compacted);
+        if oldest > model.oldest {
+            compact(&store, oldest);
+            model.compact(oldest);
+        }
+        let revision = at(&model, wanted);
+        let hash = store.hash_at(revision).unwrap();
+        revoke(&store, &mut model);
+
+        let differing = model.keys().filter(|key| model.get(key, revision) != model.get(key, model.revision));
+        prop_assert_eq!(store.keys_changed_since(revision).unwrap(), differing.count() as u64);
+        let store = rewound(dir.path(), store, revision);
+        model.rewind(revision, ENDING);
+        prop_assert_eq!(store.state_hash(), (revision, hash));
+        assert_equal(&store, &model, &queries);
+        let attached = |lease| {
+            let lease_of = |key: &Bytes| model.get(key, revision).map_or(0, |record| record.lease);
+            model.keys().filter(|key| lease_of(key) == lease).cloned().collect::<Vec<_>>()
+        };
+        prop_assert_eq!(store.lease_keys(LIVING, None, usize::MAX).unwrap(), attached(LIVING));
+        prop_assert!(store.lease_keys(ENDING, None, usize::MAX).unwrap().is_empty());
+
+        apply(&store, &mut model, &later, 1);
+        assert_equal(&store, &model, &queries);
+    }
+
+    #[test]
+    fn nothing_is_left_of_what_was_taken_back(ops in vec(model::op(), 1..60), wanted in 0_i64..=100) {
+        let (dir, store) = fresh();
+        grant(&store);
+        let mut model = Model::default();
+        apply(&store, &mut model, &ops, 0);
+        prop_assert_eq!(store.prove().unwrap(), (model.revision - model.oldest) as u64);
+        settle(&store);
+        let revision = at(&model, wanted);
+        let store = rewound(dir.path(), store, revision);
+        prop_assert_eq!(store.prove().unwrap(), (revision - model.oldest) as u64);
+
+        let (_dir, twin) = fresh();
+        grant(&twin);
+        let mut model = Model::default();
+        for op in &ops {
+            if model.revision < revision {
+                apply(&twin, &mut model, std::slice::from_ref(op), 0);
+            }
+        }
+        settle(&twin);
+        prop_assert_eq!(store.state_hash(), twin.state_hash());
+        prop_assert_eq!(content(&store), content(&twin));
+    }
+}
+
+#[test]
+fn revisions_of_more_changes_than_a_batch_are_taken_back_whole() {
+    let (dir, mut store) = fresh();
+    let mut before = vec![(store.state_hash(), content(&store))];
+    for round in 0..3_usize {
+        let mut session = store.begin();
+        let changed = session.at_one_revision(|session| {
+            for number in 0..5_000 {
+                let key = Bytes::from(format!("key {number:04}"));
+                if number % 3 == round {
+                    session.delete(key)?;
+                } else {
+                    let length = if number % 100 == 0 { 2_000 } else { 5 };
+                    session.put(key, vec![round as u8; length].into(), 0)?;
+                }
+            }
+            Ok(())
+        });
+        changed.unwrap();
+        session.commit().unwrap();
+        before.push((store.state_hash(), content(&store)));
+    }
+    assert!(store.prove().unwrap() > 10_000);
+    for (state, content_then) in before.into_iter().rev() {
+        store = rewound(dir.path(), store, state.0);
+        assert_eq!(store.state_hash(), state);
+        assert!(content(&store) == content_then, "at revision {}", state.0);
+    }
+}
+
+#[test]
+fn a_revision_that_can_t_be_read_is_not_gone_back_to() {
+    let (_dir, store) = fresh();
+    for value in ["1", "2", "3"] {
+        put(&store, "k", value);
+    }
+    compact(&store, 3);
+    let before = content(&store);
+    assert!(matches!(store.rewind(2), Err(ReadError::Compacted { requested: 2, oldest: 3 })));
+    assert!(matches!(store.rewind(5), Err(ReadError::FutureRevision { requested: 5, current: 4 })));
+    assert!(store.keys_changed_since(2).is_err() && store.keys_changed_since(5).is_err());
+    store.rewind(4).unwrap();
+    assert_eq!(content(&store), before);
+}
+
+#[test]
+fn answers_are_forgotten_with_the_commands_that_were_taken_back() {
+    let (dir, store) = fresh();
+    let remember = |key: &'static str| {
+        let mut session = store.begin();
+        session.put("k".into(), "v".into(), 0).unwrap();
+        session.dedup_put(key.into(), "answer".into());
+        session.commit().unwrap();
+    };
+    remember("c");
+    remember("t");
+    // The present is not gone back to.
+    store.rewind(3).unwrap();
+    assert!(store.dedup(b"t").unwrap().is_some());
+    let store = rewound(dir.path(), store, 2);
+    assert_eq!((store.dedup(b"c").unwrap(), store.dedup(b"t").unwrap()), (None, None));
+    assert_eq!(store.begin().dedup_first(b"").unwrap(), None);
+}
+
+#[test]
+fn a_change_that_is_not_what_it_was_does_not_prove_itself() {
+    let (_dir, store) = fresh();
+    for value in ["1", "2", "3"] {
+        put(&store, "k", value);
+    }
+    assert_eq!(store.prove().unwrap(), 3);
+    let mut forged = Vec::new();
+    let record = store.get(b"k", None).unwrap().record.unwrap();
+    Record { value: "4".into(), ..record }.encode_to(1, &mut forged);
+    let mut batch = Batch::new();
+    batch.put(store.shared.family(CURRENT), b"k", &forged);
+    store.shared.db.write(batch).unwrap();
+    let found = store.prove().unwrap_err().to_string();
+    assert!(found.contains("revision 4"), "{found}");
+}
+
+#[test]
+fn a_proof_reads_values_that_are_older_than_all_changes() {
+    let (dir, store) = fresh();
+    let mut noise = 1_u32;
+    let value: Vec<u8> = std::iter::repeat_with(|| {
+        noise = noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        (noise >> 24) as u8
+    })
+    .take(100_000)
+    .collect();
+    let mut session = store.begin();
+    session.put("old".into(), value.into(), 0).unwrap();
+    session.commit().unwrap();
+    let newest = put(&store, "new", "v");
+    compact(&store, newest);
+    assert_eq!(store.prove().unwrap(), 0);
+    store.close().unwrap();
+
+    let files = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    let largest = files.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut bytes = std::fs::read(&largest).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&largest, bytes).unwrap();
+    assert!(open(dir.path()).prove().is_err(), "{} is damaged", largest.display());
+}

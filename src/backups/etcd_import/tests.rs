@@ -1,0 +1,437 @@
+//! Snapshots as an etcd writes them, restored and held against a plain model of that etcd.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use tempfile::TempDir;
+
+use super::*;
+use crate::auth::{Author, MONITORING, ROOT};
+use crate::keyspace::KeyRange;
+use crate::mvcc::{Lease, Meter, RangeQuery, ReadError};
+use crate::store::apply::stored_rules;
+
+/// The leases in all snapshots. Keys may have others, which have ended.
+const LEASES: [i64; 2] = [1, 2];
+
+type State = BTreeMap<Bytes, Record>;
+/// The changes of one revision: a value and a lease for each key, or none if it is deleted.
+type Changes = BTreeMap<Bytes, Option<(Bytes, i64)>>;
+
+/// An etcd that keeps everything.
+struct Etcd {
+    events: Vec<(etcd::Revision, etcd::Event)>,
+    /// The keys at each revision.
+    states: BTreeMap<i64, State>,
+}
+
+impl Etcd {
+    fn new() -> Self {
+        Self { events: Vec::new(), states: BTreeMap::from([(1, State::new())]) }
+    }
+
+    fn revision(&self) -> i64 {
+        *self.states.last_key_value().unwrap().0
+    }
+
+    /// Makes `changes` at one revision, if there is anything to change.
+    fn change(&mut self, changes: Changes) {
+        let main = self.revision() + 1;
+        let mut state = self.states[&(main - 1)].clone();
+        let mut events = Vec::new();
+        for (key, wanted) in changes {
+            let before = state.get(&key).cloned();
+            let event = match (wanted, &before) {
+                (None, None) => continue,
+                (None, Some(_)) => {
+                    state.remove(&key);
+                    etcd::Event::Delete { key }
+                }
+                (Some((value, lease)), _) => {
+                    let create_revision = before.as_ref().map_or(main, |before| before.create_revision);
+                    let version = before.as_ref().map_or(1, |before| before.version + 1);
+                    let record = Record { value, create_revision, mod_revision: main, version, lease };
+                    state.insert(key.clone(), record.clone());
+                    put(key, record)
+                }
+            };
+            events.push((etcd::Revision { main, sub: events.len() as i64 }, event));
+        }
+        if !events.is_empty() {
+            self.events.extend(events);
+            self.states.insert(main, state);
+        }
+    }
+
+    /// The same for one key.
+    fn set(&mut self, key: &'static str, value: impl Into<Bytes>, lease: i64) {
+        self.change(Changes::from([(key.into(), Some((value.into(), lease)))]));
+    }
+
+    fn delete(&mut self, key: &'static str) {
+        self.change(Changes::from([(key.into(), None)]));
+    }
+
+    /// The keys at a revision, as they are restored.
+    fn at(&self, revision: i64) -> State {
+        let mut state = self.states[&revision].clone();
+        for record in state.values_mut().filter(|record| !LEASES.contains(&record.lease)) {
+            record.lease = 0;
+        }
+        state
+    }
+
+    /// Writes a snapshot into `dir`, with what is left after a compaction to `compacted`, if above zero.
+    fn save(&self, dir: &TempDir, compacted: i64) -> PathBuf {
+        let events = self.events.iter().filter(|(revision, event)| {
+            let is_left = |state: &State| match event {
+                etcd::Event::Put(put) => {
+                    state.get(&put.key).is_some_and(|record| record.mod_revision == revision.main)
+                }
+                etcd::Event::Delete { .. } => false,
+            };
+            revision.main > compacted || is_left(&self.states[&compacted])
+        });
+        save(dir, compacted, events.cloned(), |_| {})
+    }
+}
+
+fn put(key: Bytes, record: Record) -> etcd::Event {
+    let Record { value, create_revision, mod_revision, version, lease } = record;
+    etcd::Event::Put(etcd::KeyValue { key, create_revision, mod_revision, version, value, lease })
+}
+
+/// Writes a snapshot of these events, and of what `add` adds.
+fn save(
+    dir: &TempDir,
+    compacted: i64,
+    events: impl IntoIterator<Item = (etcd::Revision, etcd::Event)>,
+    add: impl FnOnce(&mut etcd::Writer),
+) -> PathBuf {
+    let path = dir.path().join("snapshot.db");
+    let file = File::options().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
+    let info = etcd::SnapshotInfo {
+        term: 1,
+        applied_index: 9,
+        compact_revision: Some(compacted).filter(|revision| *revision > 0),
+        cluster_version: None,
+        members: Vec::new(),
+    };
+    let mut writer = etcd::Writer::new(file, info).unwrap();
+    for (revision, event) in events {
+        writer.push(revision, &event).unwrap();
+    }
+    for id in LEASES {
+        writer.lease(&etcd::Lease { id, ttl: 60 * id, remaining_ttl: 1 }).unwrap();
+    }
+    add(&mut writer);
+    writer.finish().unwrap();
+    path
+}
+
+fn small() -> EngineOptions {
+    EngineOptions::of(1 << 20, 1 << 19)
+}
+
+/// Restores into a folder of its own, and opens what was made.
+fn restored(file: &Path, to_revision: Option<i64>) -> (TempDir, Store, Built) {
+    let dir = tempfile::tempdir().unwrap();
+    let built = build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap();
+    let store = Store::open(dir.path(), &small()).unwrap();
+    (dir, store, built)
+}
+
+/// Why `file` is not restored.
+fn refused(file: &Path, to_revision: Option<i64>) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    build(file, dir.path(), to_revision, Checksum::Needed, false, &small()).unwrap_err().to_string()
+}
+
+fn state_of(store: &Store, at: Option<i64>) -> State {
+    let everything = RangeQuery { at, ..RangeQuery::ALL };
+    let page = store.range(&everything, &Meter::unlimited()).unwrap();
+    page.items.into_iter().map(|item| (item.key, item.record)).collect()
+}
+
+/// Few keys, so that they are deleted and made again, some of them at one revision; values that lie apart
+/// from their records, and others.
+fn changes() -> impl Strategy<Value = Vec<Changes>> {
+    let key = proptest::sample::select(vec!["a", "a\0", "b", "c"]).prop_map(Bytes::from);
+    let value = prop_oneof![
+        2 => vec(any::<u8>(), 0..5),
+        1 => any::<u8>().prop_map(|byte| vec![byte; 1_024]),
+    ];
+    let change = proptest::option::of((value.prop_map(Bytes::from), 0..4_i64));
+    vec(btree_map(key, change, 1..4), 0..8)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn every_revision_is_restored_as_it_was(history in changes(), compacted in 0..6_i64) {
+        let mut model = Etcd::new();
+        for changes in history {
+            model.change(changes);
+        }
+        let (last, compacted) = (model.revision(), compacted.min(model.revision()));
+        let dir = tempfile::tempdir().unwrap();
+        let file = model.save(&dir, compacted);
+        for revision in compacted.max(1)..=last {
+            let (_into, store, built) = restored(&file, Some(revision));
+            let expected = model.at(revision);
+            prop_assert_eq!((built.revision, built.last_revision), (revision, last));
+            prop_assert_eq!(built.keys, expected.len() as u64);
+            let had_another = |record: &&Record| record.lease == 3;
+            let without_lease = model.states[&revision].values().filter(had_another).count();
+            prop_assert_eq!(built.keys_without_lease, without_lease);
+            prop_assert_eq!(store.revision(), revision);
+            for lease in LEASES {
+                let attached = expected.iter().filter(|(_, record)| record.lease == lease);
+                let attached: Vec<_> = attached.map(|(key, _)| key.clone()).collect();
+                prop_assert_eq!(store.lease_keys(lease, None, usize::MAX).unwrap(), attached);
+            }
+            prop_assert_eq!(state_of(&store, None), expected);
+        }
+    }
+
+    #[test]
+    fn with_its_history_a_state_can_be_read_at_every_revision_and_goes_on_with_the_next(
+        history in changes(), compacted in 0..6_i64, further in changes(),
+    ) {
+        let mut model = Etcd::new();
+        for changes in history {
+            model.change(changes);
+        }
+        let (last, compacted) = (model.revision(), compacted.min(model.revision()));
+        let (dir, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let built = build(&model.save(&dir, compacted), into.path(), None, Checksum::Needed, true, &small()).unwrap();
+        prop_assert_eq!((built.revision, built.keys), (last, model.at(last).len() as u64));
+        let store = Store::open(into.path(), &small()).unwrap();
+        for changes in further {
+            model.change(changes.clone());
+            repeat(&store, changes);
+        }
+        prop_assert_eq!(store.revision(), model.revision());
+        for revision in compacted.max(1)..=model.revision() {
+            prop_assert_eq!(state_of(&store, Some(revision)), model.at(revision));
+        }
+        let before = store.get(b"a", Some(compacted - 1));
+        let is_refused = matches!(before, Err(ReadError::Compacted { .. }));
+        prop_assert!(compacted < 2 || is_refused);
+    }
+}
+
+/// Makes the same changes at one revision, as a node does for a transaction.
+fn repeat(store: &Store, changes: Changes) {
+    let mut session = store.begin();
+    let made = session.at_one_revision(|session| {
+        for (key, wanted) in changes {
+            match wanted {
+                Some((value, lease)) => {
+                    let lease = if LEASES.contains(&lease) { lease } else { 0 };
+                    session.put(key, value, lease).map(drop)?;
+                }
+                None => session.delete(key).map(drop)?,
+            }
+        }
+        Ok(())
+    });
+    made.unwrap();
+    session.commit().unwrap();
+}
+
+#[test]
+fn a_restored_state_goes_on_like_any_other() {
+    let mut model = Etcd::new();
+    model.set("a", "old", 0);
+    model.set("a", vec![1; 5_000], 1);
+    model.set("b", "b", 2);
+    let dir = tempfile::tempdir().unwrap();
+    let (into, store, built) = restored(&model.save(&dir, 0), None);
+    assert_eq!(built.to_string(), "revision 4 with 2 keys, 2 leases and 0 users");
+    assert_eq!(built.remarks(), Vec::<String>::new());
+    assert_eq!((store.revision(), store.compacted_revision(), store.feature_level()), (4, 4, 1));
+    // All of their time, and half a second for the clock that they are counted from.
+    let lease = |id, expires_at| Lease { id, ttl: 60 * id, expires_at, ending: false };
+    assert_eq!(store.leases(0, 10).unwrap(), [lease(1, 60_500), lease(2, 120_500)]);
+    assert_eq!(store.lease_clock().unwrap(), 0);
+
+    let (_, hash) = store.state_hash();
+    let mut session = store.begin();
+    let done = session.put("a".into(), "new".into(), 0).unwrap();
+    assert_eq!((done.revision, done.created, done.version), (5, false, 3));
+    assert_eq!(session.delete("b".into()).unwrap(), Some(6));
+    session.commit().unwrap();
+    assert_eq!(state_of(&store, Some(4)), model.at(4));
+    assert_eq!(store.hash_at(4).unwrap(), hash);
+    let told = store.events(4, 10, usize::MAX).unwrap();
+    let told: Vec<_> = told.iter().map(|told| (told.revision, told.events.len())).collect();
+    assert_eq!(told, [(4, 0), (5, 1), (6, 1)]);
+
+    let mut session = store.begin();
+    session.compact(5).unwrap();
+    session.commit().unwrap();
+    assert!(store.wait_reclaimed(Instant::now() + Duration::from_secs(60)).unwrap());
+    assert!(matches!(store.get(b"a", Some(4)), Err(ReadError::Compacted { oldest: 5, .. })));
+    assert_eq!(state_of(&store, Some(5)).len(), 2);
+    let mut session = store.begin();
+    assert!(session.bump_revision(1_000).unwrap());
+    session.commit().unwrap();
+    drop(store);
+    let store = Store::open(into.path(), &small()).unwrap();
+    assert_eq!((store.revision(), store.compacted_revision()), (1_000, 1_000));
+    let expected = Record { value: "new".into(), create_revision: 2, mod_revision: 5, version: 3, lease: 0 };
+    assert_eq!(state_of(&store, None), State::from([("a".into(), expected)]));
+}
+
+#[test]
+fn a_key_may_be_deleted_and_made_again_at_one_revision() {
+    let record = |main, byte: u8| Record {
+        value: vec![byte; 2_000].into(),
+        create_revision: main,
+        mod_revision: main,
+        version: 1,
+        lease: 1,
+    };
+    let events = [
+        ((2, 0), put("k".into(), record(2, 1))),
+        ((3, 0), put("k".into(), Record { create_revision: 2, version: 2, ..record(3, 2) })),
+        ((3, 1), etcd::Event::Delete { key: "k".into() }),
+        ((3, 2), put("k".into(), record(3, 3))),
+    ];
+    let events = events.map(|((main, sub), event)| (etcd::Revision { main, sub }, event));
+    let dir = tempfile::tempdir().unwrap();
+    let (_into, store, built) = restored(&save(&dir, 0, events, |_| {}), None);
+    assert_eq!((built.keys, state_of(&store, None)), (1, State::from([("k".into(), record(3, 3))])));
+    assert_eq!(store.lease_keys(1, None, 10).unwrap(), ["k"]);
+}
+
+#[test]
+fn a_key_that_no_node_takes_is_left_out_and_counted_once() {
+    let mut model = Etcd::new();
+    let long = |byte: u8| Bytes::from(vec![byte; MOST_KEY_BYTES + 1]);
+    let change =
+        |key, value: Option<&'static str>| Changes::from([(key, value.map(|value| (Bytes::from(value), 0)))]);
+    for value in [Some("1"), Some("2"), None] {
+        model.change(change(long(b'x'), value));
+    }
+    for value in ["1", "2"] {
+        model.change(change(long(b'y'), Some(value)));
+        model.set("k", value, 0);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (_into, store, built) = restored(&model.save(&dir, 0), None);
+    assert_eq!((built.keys, built.keys_left_out), (1, 1));
+    assert_eq!(state_of(&store, None).into_keys().collect::<Vec<_>>(), ["k"]);
+    assert!(built.remarks()[0].starts_with("1 key left out"), "{:?}", built.remarks());
+}
+
+#[test]
+fn users_come_along_and_nobody_passes_for_a_member() {
+    let user = |name: &'static str, role: &str| etcd::User {
+        name: name.into(),
+        password: "hash".into(),
+        roles: vec![role.to_owned()],
+        options: None,
+    };
+    let kind = etcd::Permission::READ;
+    let permission = etcd::Permission { kind, key: "a".into(), range_end: "b".into() };
+    let role = |name: &'static str| etcd::Role { name: name.into(), permissions: vec![permission.clone()] };
+    let auth = etcd::Auth {
+        enabled: true,
+        revision: 7,
+        users: vec![user("root", ROOT), user("bob", "r")],
+        roles: vec![role("r"), role(MONITORING)],
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let file = save(&dir, 0, [], |writer| {
+        writer.auth(auth).unwrap();
+        writer.alarms(vec![etcd::Alarm { member_id: 7, kind: etcd::Alarm::NOSPACE }]);
+    });
+    let (_into, store, built) = restored(&file, None);
+    assert_eq!((built.users, built.rights_left_out, built.alarms_left_out), (2, 1, 1));
+    assert_eq!((built.remarks().len(), store.alarms().len()), (2, 0));
+    let rules = stored_rules(&store).unwrap();
+    assert!(rules.is_enabled() && rules.user("bob").unwrap().has_password());
+    let bob = Author::User { name: "bob".to_owned(), at: rules.revision() };
+    assert_eq!(rules.judge_reading(&bob, &KeyRange::One("a".into())), None);
+    assert!(rules.judge_reading(&bob, &KeyRange::One("b".into())).is_some());
+    let key = rules.members_key().unwrap().to_owned();
+    assert!(key.starts_with(MEMBERS_KEY) && key.len() > MEMBERS_KEY.len() + 20);
+    let (_into, store, _) = restored(&file, None);
+    assert_ne!(stored_rules(&store).unwrap().members_key(), Some(key.as_str()), "it is drawn anew");
+}
+
+#[test]
+fn revisions_that_the_file_does_not_have_are_refused_by_its_ends() {
+    let mut model = Etcd::new();
+    for value in ["1", "2", "3", "4"] {
+        model.set("k", value, 0);
+    }
+    model.delete("k");
+    let dir = tempfile::tempdir().unwrap();
+    let file = model.save(&dir, 3);
+    for revision in [i64::MIN, 0, 2, 7, i64::MAX] {
+        let said = refused(&file, Some(revision));
+        assert!(said.contains(&format!("revision {revision} ")) && said.contains("from 3 to 6"), "{said}");
+    }
+    for (revision, keys) in [(Some(3), 1), (None, 0)] {
+        let (_into, _store, built) = restored(&file, revision);
+        assert_eq!(built.keys, keys);
+    }
+}
+
+#[test]
+fn a_file_without_a_right_checksum_is_taken_only_on_demand() {
+    let mut model = Etcd::new();
+    model.set("k", "v", 0);
+    let dir = tempfile::tempdir().unwrap();
+    let file = model.save(&dir, 0);
+    let mut bytes = fs::read(&file).unwrap();
+    let database = bytes.len() - 32;
+    fs::write(&file, &bytes[..database]).unwrap();
+    let said = refused(&file, None);
+    assert!(said.contains("--skip-hash-check") && said.contains("snapshot.db"), "{said}");
+    let into = tempfile::tempdir().unwrap();
+    assert_eq!(build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap().keys, 1);
+    // A second state in the same place would be a mixture.
+    let mixed = build(&file, into.path(), None, Checksum::Optional, false, &small()).unwrap_err().to_string();
+    assert!(mixed.contains("choose an empty folder"), "{mixed}");
+
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&file, bytes).unwrap();
+    let into = tempfile::tempdir().unwrap();
+    for checksum in [Checksum::Needed, Checksum::Optional] {
+        let said = build(&file, into.path(), None, checksum, false, &small()).unwrap_err().to_string();
+        assert!(said.contains("`etcdutl hashkv`") && said.contains("--skip-hash-check"), "{said}");
+    }
+    let built = build(&file, into.path(), None, Checksum::Skipped, false, &small()).unwrap();
+    assert!(built.keys == 1 && built.remarks()[0].contains("checksum is wrong"), "{built:?}");
+    assert!(refused(&dir.path().join("nowhere.db"), None).contains("nowhere.db"));
+}
+
+#[test]
+fn what_no_etcd_writes_is_refused() {
+    let record = |main| Record {
+        value: Bytes::new(),
+        create_revision: main,
+        mod_revision: main,
+        version: 1,
+        lease: 0,
+    };
+    let at = |main, sub| etcd::Revision { main, sub };
+    let dir = tempfile::tempdir().unwrap();
+    for (place, named) in [
+        (at(1, 0), "at revision 1"),
+        (at(2, i64::MAX), "at revision 2"),
+        (at(MAX_BUMPED_REVISION + 1, 0), "at revision 4503599627370497"),
+    ] {
+        let event = put("k".into(), record(place.main));
+        let said = refused(&save(&dir, 0, [(place, event)], |_| {}), None);
+        assert!(said.contains(named) && said.contains("no etcd makes"), "{said}");
+    }
+}

@@ -1,0 +1,16 @@
+//! The gRPC server below etcd's services: listeners, connections, the interceptor, and the memory
+//! accounting of request and response bodies.
+
+pub(super) mod connection;
+pub(super) mod dispatch;
+pub(super) mod h2_authority_fix;
+pub(super) mod interceptor;
+pub(super) mod listener;
+pub(super) mod long_running;
+pub(super) mod metered_body;
+pub(super) mod metrics;
+pub(super) mod preauth;
+pub(super) mod request_body;
+pub(super) mod request_context;
+pub(super) mod response_body;
+pub(super) mod server;

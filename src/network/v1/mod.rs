@@ -1,0 +1,18 @@
+//! The handlers of the `/v1` HTTP API, one file for each resource.
+
+pub(super) mod alarms;
+pub(super) mod auth;
+pub(super) mod backup;
+pub(super) mod batch;
+pub(super) mod changes;
+pub(super) mod compaction;
+pub(super) mod cursor;
+pub(super) mod history;
+pub(super) mod kv;
+pub(super) mod leases;
+pub(super) mod op_json;
+pub(super) mod quotas;
+pub(super) mod stamps;
+pub(super) mod stats;
+pub(super) mod txn;
+pub(super) mod watch;

@@ -1,0 +1,67 @@
+//! Hands out stamps: on request, and with each response to a request that carried one.
+
+use std::rc::Rc;
+
+use actix_web::http::header::{self, HeaderName, HeaderValue};
+use actix_web::{HttpRequest, HttpResponse};
+use serde::Serialize;
+use utoipa::{IntoParams, ToSchema};
+
+use crate::network::error::{ErrorAnswer, Failure};
+use crate::network::http::request::{OpenCall, Shared};
+use crate::service::stamps::STAMP_HEADER;
+
+const STAMP: HeaderName = HeaderName::from_static(STAMP_HEADER);
+
+/// A stamp for writes with an idempotency key.
+#[derive(Serialize, ToSchema)]
+pub(in crate::network) struct StampResponse {
+    /// The opaque value for `X-Kvorum-Stamp`.
+    #[schema(example = "5f0c2a9e41d7b386-1042")]
+    stamp: String,
+}
+
+/// The headers that make a write safe to retry, for the `OpenAPI` document.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "only describes the headers, which `Call::idempotency` reads")]
+pub(in crate::network) struct RetryHeaders {
+    /// 1 to 256 bytes; makes retries apply at most once while the key is remembered
+    #[param(rename = "Idempotency-Key")]
+    key: Option<String>,
+    /// from GET /v1/stamp, the same on every retry; once the key may have been forgotten, the write is
+    /// rejected with 409 `stale_stamp`. The response has a newer stamp in the same header
+    #[param(rename = "X-Kvorum-Stamp")]
+    stamp: Option<String>,
+}
+
+/// Get a stamp.
+///
+/// A write that carries it with its `Idempotency-Key` executes at most once, however late an attempt arrives.
+#[utoipa::path(get, path = "/v1/stamp", tag = "kv",
+    responses(
+        (status = 200, description = "a stamp", body = StampResponse),
+        (status = "default", description = "refused or failed", body = ErrorAnswer),
+    ))]
+pub(in crate::network) async fn issue(call: OpenCall) -> Result<HttpResponse, Failure> {
+    call.query(&[])?;
+    let stamp = call.stamp().await?;
+    Ok(HttpResponse::Ok().insert_header((header::CACHE_CONTROL, "no-store")).json(StampResponse { stamp }))
+}
+
+/// Adds a new stamp to a response, which saves a client that keeps writing the request for one.
+pub(in crate::network) struct Renewal(Rc<Shared>);
+
+impl Renewal {
+    /// Returns a renewal if `request` carries a stamp.
+    pub(in crate::network) fn of(request: &HttpRequest) -> Option<Self> {
+        request.headers().get(STAMP)?;
+        request.app_data().cloned().map(Self)
+    }
+
+    pub(in crate::network) fn add_to(self, response: &mut HttpResponse) {
+        if let Some(Ok(stamp)) = self.0.service.stamp().map(HeaderValue::try_from) {
+            response.headers_mut().insert(STAMP, stamp);
+        }
+    }
+}
