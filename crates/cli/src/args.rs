@@ -44,7 +44,7 @@ pub(crate) use help;
 
 /// The form of what is printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(crate) enum Format {
+pub enum Format {
     /// For people and pipes.
     #[default]
     Text,
@@ -67,7 +67,7 @@ pub struct OutputArgs {
         default_value_t,
         default_value_if("json", ArgPredicate::IsPresent, "json")
     )]
-    pub(crate) format: Format,
+    pub format: Format,
     /// The same as -o json
     #[arg(long, conflicts_with = "output")]
     json: bool,

@@ -219,6 +219,16 @@ impl Failure {
     }
 }
 
+/// Prints an error on standard error, in the format that all commands share.
+pub fn print_error(format: Format, code: &str, message: &str, hint: Option<&str>) {
+    let failure = Failure::failed(code, message);
+    let failure = if let Some(hint) = hint { failure.hint(hint) } else { failure };
+    let mut text = Vec::new();
+    // Writing to memory cannot fail.
+    let _ = failure.print(&mut text, format);
+    crate::tell(String::from_utf8_lossy(&text).trim_end());
+}
+
 impl From<io::Error> for Failure {
     /// For errors of writing the output; other files name themselves. That its reader
     /// has gone needs no words, but what has not been written is missing.

@@ -45,8 +45,8 @@ mod user;
 mod watch;
 
 use alarm::AlarmAction;
-use args::{ClientArgs, Format, help};
-pub use args::{ConnectionArgs, Way};
+use args::{ClientArgs, help};
+pub use args::{ConnectionArgs, Format, OutputArgs, Way};
 use auth::AuthAction;
 use backup::BackupAction;
 use bump_revision::BumpArgs;
@@ -54,6 +54,7 @@ use cert::CertArgs;
 use cluster::{InitArgs, LeaderAction, MemberAction, SnapshotArgs};
 use compact::CompactArgs;
 use export::ExportArgs;
+pub use failure::print_error;
 use failure::{Exit, Failure};
 use history::{DiffArgs, HistoryArgs, UndoArgs};
 use import::ImportArgs;

@@ -39,7 +39,7 @@ use kvorum::backups::etcd_import::OPTIONS;
 use kvorum::backups::etcd_import::restored_dir::take_over_restored;
 use kvorum::config::Config;
 
-use self::report::{FAILED, Failure, Format, USAGE, tell};
+use self::report::{FAILED, Failure, USAGE, tell};
 
 pub(crate) use recover::{HELP as RECOVER_HELP, RecoverArgs};
 pub(crate) use restore::{HELP as RESTORE_HELP, RestoreArgs};
@@ -57,7 +57,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> u8 {
 /// # Errors
 /// The exit code, when that fails; the reason is printed.
 pub(crate) fn open_archive(command: &mut kvorum_cli::Command) -> Result<(), u8> {
-    let form = if command.prints_json() { Format::Json } else { Format::Text };
+    let form = command.format();
     command.open_stored(|archive, moment| {
         archive_reader::open(&archive_reader::source_of(archive, moment))
             .map_err(|failure| failure.tell(form, FAILED))

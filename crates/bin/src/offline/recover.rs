@@ -23,12 +23,12 @@ use kvorum::store::recovery::inspect::{Part, Survivor, finish_log};
 use kvorum::store::recovery::marker::{Rebuilding, Stage};
 use kvorum::store::recovery::salvage::{Laid, Way, beyond_log};
 use kvorum::{Entry, NodeId};
-use kvorum_cli::counted;
+use kvorum_cli::{Format, OutputArgs, counted};
 use serde_json::{Value, json};
 
 use super::OPTIONS;
 use super::data_loss::{Risk, risk_of};
-use super::report::{Failure, Format, OutputArgs, Report};
+use super::report::{Failure, Report};
 use super::restore::next_steps;
 use super::revision_bump::unseen_revision;
 

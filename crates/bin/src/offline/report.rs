@@ -3,12 +3,11 @@
 use std::io::Write;
 use std::{fmt, io};
 
-use clap::ValueEnum;
-use clap::builder::ArgPredicate;
 use kvorum::error::StorageError;
 use kvorum::mvcc::ReadError;
 use kvorum::store::data_dir::DataDirError;
-use serde_json::{Value, json};
+use kvorum_cli::Format;
+use serde_json::Value;
 
 const DONE: u8 = 0;
 pub(super) const FAILED: u8 = 1;
@@ -16,37 +15,6 @@ pub(super) const FAILED: u8 = 1;
 pub(super) const USAGE: u8 = 2;
 /// The reader of the output has gone.
 const BROKEN_PIPE: u8 = 141;
-
-/// The form of what is printed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub(super) enum Format {
-    /// For people and pipes.
-    #[default]
-    Text,
-    /// For programs; errors are JSON too, on standard error.
-    Json,
-    /// The same as text here.
-    Table,
-}
-
-/// How the outcome is printed, as all commands have it.
-#[derive(Debug, Clone, clap::Args)]
-pub(super) struct OutputArgs {
-    /// The form of what is printed
-    #[arg(
-        id = "output",
-        short = 'o',
-        long = "output",
-        value_enum,
-        value_name = "FORM",
-        default_value_t,
-        default_value_if("json", ArgPredicate::IsPresent, "json")
-    )]
-    pub(super) form: Format,
-    /// The same as -o json
-    #[arg(long, conflicts_with = "output")]
-    json: bool,
-}
 
 /// The words of a command when it has done its work.
 #[derive(Debug)]
@@ -76,27 +44,8 @@ impl Failure {
 
     /// Prints it on standard error, and gives the exit code `code` back.
     pub(super) fn tell(&self, form: Format, code: u8) -> u8 {
-        let mut text = Vec::new();
-        let _ = self.print(form, &mut text);
-        kvorum_cli::tell(String::from_utf8_lossy(&text).trim_end());
+        kvorum_cli::print_error(form, self.code, &self.message, self.hint.as_deref());
         code
-    }
-
-    fn print(&self, form: Format, err: &mut dyn Write) -> io::Result<()> {
-        let Self { code, message, hint } = self;
-        match form {
-            Format::Json => {
-                let mut error = json!({ "code": code, "message": message, "details": {} });
-                if let (Some(hint), Some(error)) = (hint, error.as_object_mut()) {
-                    error.insert("hint".to_owned(), hint.as_str().into());
-                }
-                writeln!(err, "{}", json!({ "error": error }))
-            }
-            Format::Text | Format::Table => {
-                writeln!(err, "error: {message}")?;
-                hint.iter().try_for_each(|hint| writeln!(err, "hint: {hint}"))
-            }
-        }
     }
 }
 

@@ -13,12 +13,12 @@ use kvorum::store::recovery::force_new_cluster::{
 };
 use kvorum::store::replay::Replayed;
 use kvorum_backup_format::Header;
-use kvorum_cli::counted;
 use kvorum_cli::history::undo_line;
 use kvorum_cli::time_spec::written_time;
+use kvorum_cli::{Format, OutputArgs, counted};
 use serde_json::{Value, json};
 
-use super::report::{Failure, Format, OutputArgs, Report};
+use super::report::{Failure, Report};
 use super::revision_bump::unseen_revision;
 use super::source::{Laid, Origin, Source, SourceArgs};
 use super::staging_dir::Site;

@@ -119,9 +119,9 @@ impl Command {
         }
     }
 
-    /// Whether results and errors are printed for programs.
-    pub fn prints_json(&self) -> bool {
-        self.options().1 == crate::args::Format::Json
+    /// Returns the output format that the command line selects.
+    pub fn format(&self) -> crate::Format {
+        self.options().1
     }
 }
 
