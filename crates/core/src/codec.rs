@@ -72,6 +72,7 @@ const MAX_RESERVED_ITEMS: usize = 1024;
 ///
 /// # Panics
 /// If `bytes` is 4 GiB or longer; every caller's limits are far below.
+#[inline]
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     let len = u32::try_from(bytes.len()).expect("byte strings are limited far below 4 GiB");
     out.put_u32_le(len);
@@ -135,6 +136,7 @@ impl Writer for Vec<u8> {
 macro_rules! integers {
     ($($integer:ty),+) => {$(
         impl Encode for $integer {
+            #[inline]
             fn encode_to(&self, out: &mut Vec<u8>) {
                 out.extend_from_slice(&self.to_le_bytes());
             }
@@ -144,24 +146,28 @@ macro_rules! integers {
 integers!(u8, u32, u64, i64);
 
 impl Encode for bool {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         out.push(u8::from(*self));
     }
 }
 
 impl Encode for Bytes {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         put_bytes(out, self);
     }
 }
 
 impl Encode for String {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         put_bytes(out, self.as_bytes());
     }
 }
 
 impl<K, T: Encode<K>> Encode<K> for Option<T> {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         put_option(out, self.as_ref(), |out, value| value.encode_to(out));
     }
@@ -197,16 +203,19 @@ pub struct Reader {
 
 impl Reader {
     /// Reads from the start of `input`.
+    #[inline]
     pub fn new(input: Bytes) -> Self {
         Self { input, read: 0 }
     }
 
     /// How many bytes are left.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.input.len() - self.read
     }
 
     /// The place of the next `need` bytes, which are read by this.
+    #[inline]
     fn take(&mut self, field: &'static str, need: usize) -> Result<std::ops::Range<usize>, DecodeError> {
         let have = self.remaining();
         if have < need {
@@ -224,26 +233,31 @@ impl Reader {
     }
 
     /// Reads one byte.
+    #[inline]
     pub fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
         self.array(field).map(u8::from_le_bytes)
     }
 
     /// Reads a 32-bit unsigned integer.
+    #[inline]
     pub fn u32(&mut self, field: &'static str) -> Result<u32, DecodeError> {
         self.array(field).map(u32::from_le_bytes)
     }
 
     /// Reads a 64-bit unsigned integer.
+    #[inline]
     pub fn u64(&mut self, field: &'static str) -> Result<u64, DecodeError> {
         self.array(field).map(u64::from_le_bytes)
     }
 
     /// Reads a 64-bit signed integer.
+    #[inline]
     pub fn i64(&mut self, field: &'static str) -> Result<i64, DecodeError> {
         self.array(field).map(i64::from_le_bytes)
     }
 
     /// Reads a truth value: one byte, zero or one.
+    #[inline]
     pub fn bool(&mut self, field: &'static str) -> Result<bool, DecodeError> {
         match self.u8(field)? {
             0 => Ok(false),
@@ -253,6 +267,7 @@ impl Reader {
     }
 
     /// Reads a byte string that shares the input's memory.
+    #[inline]
     pub fn bytes(&mut self, field: &'static str) -> Result<Bytes, DecodeError> {
         let len = self.u32(field)? as usize;
         let place = self.take(field, len)?;
@@ -260,6 +275,7 @@ impl Reader {
     }
 
     /// Reads a UTF-8 string.
+    #[inline]
     pub fn string(&mut self, field: &'static str) -> Result<String, DecodeError> {
         String::from_utf8(self.bytes(field)?.to_vec()).map_err(|_| DecodeError::NotUtf8 { field })
     }
@@ -295,12 +311,14 @@ impl Reader {
     }
 
     /// Reads the version byte of `what` and refuses any but `known`.
+    #[inline]
     pub fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
         let found = self.u8(what)?;
         if found == known { Ok(()) } else { Err(DecodeError::Version { what, found, known }) }
     }
 
     /// Takes everything that is left.
+    #[inline]
     pub fn rest(&mut self) -> Bytes {
         let rest = self.input.slice(self.read..);
         self.read = self.input.len();
@@ -308,6 +326,7 @@ impl Reader {
     }
 
     /// Asserts that the whole input was read.
+    #[inline]
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.remaining() {
             0 => Ok(()),

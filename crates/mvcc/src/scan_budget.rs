@@ -39,16 +39,19 @@ pub struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     /// For a read that may look at everything.
+    #[inline]
     pub fn unlimited() -> Self {
         Self::of(Extent { keys: u64::MAX, bytes: u64::MAX })
     }
 
     /// For a read that may look at `most`. Equal stores end equal reads at the same key.
+    #[inline]
     pub fn of(most: Extent) -> Self {
         Self { left: Cell::new(most), may_go_on: None }
     }
 
     /// For a read that asks every few thousand keys whether it `may_go_on`.
+    #[inline]
     pub fn asking(may_go_on: &'a dyn Fn() -> bool) -> Self {
         Self { left: Cell::new(BETWEEN_QUESTIONS), may_go_on: Some(may_go_on) }
     }
@@ -57,6 +60,7 @@ impl<'a> Meter<'a> {
     ///
     /// # Errors
     /// [`ReadError::Stopped`] when the read is to end.
+    #[inline]
     pub fn count(&self, bytes: usize) -> Result<(), ReadError> {
         let mut left = self.left.get();
         if !left.take(bytes) {

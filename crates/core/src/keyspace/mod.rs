@@ -42,6 +42,7 @@ pub struct KeyValue {
 }
 
 impl Encode for KeyValue {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         let Record { value, create_revision, mod_revision, version, lease } = &self.record;
         out.field(&self.key)
@@ -58,6 +59,7 @@ impl KeyValue {
     ///
     /// # Errors
     /// When the bytes end too early.
+    #[inline]
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         let key = r.bytes("key")?;
         let (create_revision, mod_revision) = (r.i64("create revision")?, r.i64("mod revision")?);
@@ -88,6 +90,7 @@ pub enum KeyRange {
 
 impl KeyRange {
     /// Every key.
+    #[inline]
     pub fn all() -> Self {
         Self::From(Bytes::new())
     }
@@ -95,6 +98,7 @@ impl KeyRange {
     /// The keys that etcd's interface names by `key` and `range_end`: without an end one key, and all
     /// from `key` on if the end is a single zero byte. Checks and reads have it from here alone, so
     /// that they can't mean different keys.
+    #[inline]
     pub fn named(key: Bytes, range_end: Bytes) -> Self {
         match range_end.as_ref() {
             b"" => Self::One(key),
@@ -118,6 +122,7 @@ impl KeyRange {
     }
 
     /// The first key that may be in the range.
+    #[inline]
     pub fn start(&self) -> &Bytes {
         match self {
             Self::One(key) | Self::From(key) | Self::Between { start: key, .. } => key,
@@ -125,6 +130,7 @@ impl KeyRange {
     }
 
     /// The key before which the range ends; `None` is the end of the keyspace.
+    #[inline]
     pub fn end(&self) -> Option<Bytes> {
         match self {
             Self::One(key) => Some(successor(key)),
@@ -135,6 +141,7 @@ impl KeyRange {
 
     /// What of the range lies behind `key`, which is in it.
     #[must_use]
+    #[inline]
     pub fn after(&self, key: &[u8]) -> Self {
         let start = successor(key);
         match self {
@@ -145,6 +152,7 @@ impl KeyRange {
     }
 
     /// Whether `key` is in the range.
+    #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(only) => only == key,
@@ -157,6 +165,7 @@ impl KeyRange {
     ///
     /// # Errors
     /// When the bytes are no range.
+    #[inline]
     pub fn decode_from(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.u8("key range")? {
             1 => Ok(Self::One(r.bytes("key")?)),
@@ -173,6 +182,7 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Encode for KeyRange {
+    #[inline]
     fn encode_to(&self, out: &mut Vec<u8>) {
         match self {
             Self::One(key) => out.tag(1).field(key),
@@ -212,11 +222,13 @@ pub struct Sort {
 
 impl Sort {
     /// All items, the least first.
+    #[inline]
     pub fn ascending(by: SortBy) -> Self {
         Self { by, descending: false, first_only: false }
     }
 
     /// All items, the greatest first.
+    #[inline]
     pub fn descending(by: SortBy) -> Self {
         Self { by, descending: true, first_only: false }
     }
@@ -238,11 +250,13 @@ pub struct RevisionBounds {
 
 impl RevisionBounds {
     /// Whether there is any bound.
+    #[inline]
     pub fn any(&self) -> bool {
         *self != Self::default()
     }
 
     /// Whether a key with these revisions is within the bounds.
+    #[inline]
     pub fn admit(&self, create_revision: i64, mod_revision: i64) -> bool {
         let below = |bound: i64, revision: i64| bound == 0 || revision <= bound;
         mod_revision >= self.min_mod
@@ -274,6 +288,7 @@ pub struct RangeRequest {
 
 impl RangeRequest {
     /// Everything about `keys` now.
+    #[inline]
     pub fn of(keys: KeyRange) -> Self {
         Self {
             keys,

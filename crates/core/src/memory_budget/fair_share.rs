@@ -22,6 +22,7 @@ const SHARES: usize = 256;
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Whether somebody who holds `held` may have more while `free` is left.
+#[inline]
 pub fn may_hold_more(held: usize, free: usize) -> bool {
     held < free.saturating_mul(GREED)
 }
@@ -32,12 +33,14 @@ pub struct Holder(u64);
 
 impl Holder {
     /// The user called `name`.
+    #[inline]
     pub fn user(name: &str) -> Self {
         Self::of(XxHash3_64::oneshot(name.as_bytes()))
     }
 
     /// All who call from `addr`. A host has as many addresses of IPv6 as it likes, whose first halves are
     /// alike.
+    #[inline]
     pub fn at(addr: IpAddr) -> Self {
         Self::of(match addr.to_canonical() {
             IpAddr::V4(addr) => u64::from(u32::from(addr)),
@@ -64,11 +67,13 @@ pub struct KnownHolder(AtomicU64);
 
 impl KnownHolder {
     /// The holder, as far as it is known.
+    #[inline]
     pub fn get(&self) -> Holder {
         Holder(self.0.load(Ordering::Relaxed))
     }
 
     /// It is known now.
+    #[inline]
     pub fn set(&self, holder: Holder) {
         self.0.store(holder.0, Ordering::Relaxed);
     }
@@ -98,17 +103,20 @@ struct Shares {
 
 impl SharedBytes {
     /// Nobody holds any of `whole` by a share yet.
+    #[inline]
     pub fn new(whole: &Arc<InflightBytes>) -> Self {
         let of_callers = (0..SHARES).map(|_| whole.share()).collect();
         Self(Arc::new(Shares { whole: Arc::clone(whole), of_callers }))
     }
 
     /// All of them.
+    #[inline]
     pub fn whole(&self) -> &Arc<InflightBytes> {
         &self.0.whole
     }
 
     /// The bytes of `holder`, who gets no more while little is left for others.
+    #[inline]
     pub fn of(&self, holder: Holder) -> &Arc<InflightBytes> {
         holder.cell(&self.0.of_callers).unwrap_or(&self.0.whole)
     }

@@ -80,16 +80,19 @@ impl InflightBytes {
 
     /// Counts `bytes` more that are counted among the whole already; false, and nothing changed, if
     /// that is too much.
+    #[inline]
     pub fn take_alone(&self, bytes: usize) -> bool {
         take(&self.held, bytes, self.max)
     }
 
     /// Gives back what [`Self::take_alone`] counted.
+    #[inline]
     pub fn leave_alone(&self, bytes: usize) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Whether this part has less room left than the whole.
+    #[inline]
     pub fn is_fuller_than_whole(&self) -> bool {
         self.whole.as_ref().is_some_and(|whole| self.room() < whole.room())
     }
@@ -100,6 +103,7 @@ impl InflightBytes {
     }
 
     /// The most bytes that may be in flight.
+    #[inline]
     pub fn max(&self) -> usize {
         self.max
     }
@@ -119,6 +123,7 @@ impl InflightBytes {
     }
 
     /// Bytes in flight.
+    #[inline]
     pub fn held(&self) -> usize {
         self.held.load(Ordering::Relaxed)
     }
@@ -133,6 +138,7 @@ pub struct Held {
 
 impl Held {
     /// Counts `bytes` more; false, and nothing changed, if that is too much.
+    #[inline]
     pub fn grow(&mut self, bytes: usize) -> bool {
         let taken = self.of.grow(bytes, self.bytes);
         if taken {
@@ -142,16 +148,19 @@ impl Held {
     }
 
     /// The bytes.
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Gives back what is more than `bytes`.
+    #[inline]
     pub fn shrink_to(&mut self, bytes: usize) {
         self.shrink(self.bytes.saturating_sub(bytes));
     }
 
     /// Gives `bytes` back, of those that [`Self::grow`] took.
+    #[inline]
     pub fn shrink(&mut self, bytes: usize) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
@@ -166,6 +175,7 @@ pub struct AnswerBytes(Option<Arc<Held>>);
 
 impl AnswerBytes {
     /// The bytes; zero if the answer is too small to count.
+    #[inline]
     pub fn count(&self) -> usize {
         self.0.as_ref().map_or(0, |held| held.bytes)
     }
@@ -186,6 +196,7 @@ impl PartialEq for AnswerBytes {
 impl Eq for AnswerBytes {}
 
 impl Drop for Held {
+    #[inline]
     fn drop(&mut self) {
         self.of.shrink(self.bytes);
     }
@@ -193,6 +204,7 @@ impl Drop for Held {
 
 /// Adds `amount` if the sum stays within `limit`. The counters order nothing
 /// else, so relaxed is enough.
+#[inline]
 pub fn take(counter: &AtomicUsize, amount: usize, limit: usize) -> bool {
     let before = counter.fetch_add(amount, Ordering::Relaxed);
     let fits = before.checked_add(amount).is_some_and(|sum| sum <= limit);

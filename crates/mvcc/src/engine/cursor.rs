@@ -45,30 +45,35 @@ impl<'a> Cursor<'a> {
     }
 
     /// Goes to the first entry.
+    #[inline]
     pub fn first(&mut self) -> Result<(), StorageError> {
         self.inner.seek_to_first();
         self.check()
     }
 
     /// Goes to the last entry.
+    #[inline]
     pub fn last(&mut self) -> Result<(), StorageError> {
         self.inner.seek_to_last();
         self.check()
     }
 
     /// Goes to the first entry at or after `key`.
+    #[inline]
     pub fn seek(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.inner.seek(key);
         self.check()
     }
 
     /// Goes to the last entry at or before `key`.
+    #[inline]
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.inner.seek_for_prev(key);
         self.check()
     }
 
     /// Goes one entry on. Does nothing past the end.
+    #[inline]
     pub fn step(&mut self) -> Result<(), StorageError> {
         if self.inner.valid() {
             self.inner.next();
@@ -77,6 +82,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Goes one entry back. Does nothing before the start.
+    #[inline]
     pub fn step_back(&mut self) -> Result<(), StorageError> {
         if self.inner.valid() {
             self.inner.prev();
@@ -85,6 +91,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Goes on by `most` entries, or past the end; answers how many there were.
+    #[inline]
     pub fn skip(&mut self, most: u64) -> Result<u64, StorageError> {
         let mut skipped = 0;
         while skipped < most && self.inner.valid() {
@@ -96,11 +103,13 @@ impl<'a> Cursor<'a> {
     }
 
     /// The key here; `None` past either end.
+    #[inline]
     pub fn key(&self) -> Option<&[u8]> {
         self.inner.key()
     }
 
     /// The key and value here; `None` past either end.
+    #[inline]
     pub fn entry(&self) -> Option<(&[u8], &[u8])> {
         self.inner.item()
     }
