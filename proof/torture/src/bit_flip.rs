@@ -61,7 +61,10 @@ impl FileKind {
                 ([folders(&state)?, vec![state]].concat(), GUIDES)
             }
             Self::Snapshot => (folders(&data.join("snapshots"))?, GUIDES),
-            Self::Note => (vec![data.to_owned()], &[Name("membership.json", ""), Name("revision-times", "")]),
+            Self::Note => (
+                vec![data.to_owned()],
+                &[Name("membership.json", ""), Name("peer-key", ""), Name("revision-times", "")],
+            ),
         })
     }
 
